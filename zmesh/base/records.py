@@ -381,6 +381,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 10
 
     @property
+    def supports_overflow_choices(self) -> bool:
+        """Whether the node, as a publisher, obeys a subscriber's ``overflow=``."""
+        return self.protocol_revision >= 10
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

@@ -60,10 +60,10 @@ class AsyncClient(RemoteFactory, Messenger):
         return decode_functions(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")))
 
     @overload
-    def topic(self, name: str, kind: type[T], *, batch: bool = ...) -> Topic[T]: ...
+    def topic(self, name: str, kind: type[T], *, batch: bool = ..., wait: bool = ...) -> Topic[T]: ...
     @overload
-    def topic(self, name: str, kind: object = ..., *, batch: bool = ...) -> Topic[Any]: ...
-    def topic(self, name: str, kind: object = Any, *, batch: bool = False) -> Topic[Any]:
+    def topic(self, name: str, kind: object = ..., *, batch: bool = ..., wait: bool = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any, *, batch: bool = False, wait: bool = True) -> Topic[Any]:
         """Return a topic to publish or subscribe to: ``await mesh.topic("sensors.hall", float).publish(21.5)``.
 
         Args:
@@ -71,6 +71,8 @@ class AsyncClient(RemoteFactory, Messenger):
             kind: The type of the values, which can be any type that a function can take.
             batch: Send bursts together with this client's other topics that have this option, which is much faster
                 for many topics. A slow subscriber of one then delays all, and a later call may raise an event's error.
+            wait: If false, ``publish`` never waits for a subscriber, not even for one with ``Overflow.BLOCK``. One that
+                has no room misses the event, and is told so. Durable events are never dropped.
 
         Raises:
             UsageError: The name is invalid, or the type cannot be serialized.
@@ -80,7 +82,7 @@ class AsyncClient(RemoteFactory, Messenger):
         from zmesh.topics.topic import Topic
 
         backend = self._topics.with_shared_burst() if batch else self._topics
-        return Topic(backend, name, kind)
+        return Topic(backend, name, kind, wait=wait)
 
     @property
     def registry(self) -> AsyncRegistry:

@@ -141,6 +141,7 @@ class SubscriberServer:
         if self._is_sync and concurrency == 1 and not needs_setup_per_event:
             self._mailbox.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
+        self._drops = subscription.drops
         self._agent.on_missed(self._report_gap)
 
     def _qualified_name(self) -> str:
@@ -152,8 +153,13 @@ class SubscriberServer:
         return f"{module}:{self.name}"[-255:]
 
     def _report_gap(self, missed: MissedMessages) -> None:
-        if missed.group is not None:
+        if missed.group is None:
+            return
+        if self._mailbox.is_gap_ahead:
+            self._next_event_follows_gap = True
+        else:
             self._gap_positions.append(self._mailbox.delivered)
+        if missed.was_forbidden or not self._drops:
             why = f", {FORBIDDEN_GAP}" if missed.was_forbidden else ""
             logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 

@@ -36,6 +36,7 @@ from zmesh.base.model import (
     MessagePriority,
     MessageType,
     MissedMessages,
+    Overflow,
     is_agent_id,
 )
 from zmesh.base.process.forks import senders
@@ -44,6 +45,7 @@ from zmesh.base.public import exported_from
 from zmesh.base.records import MAX_WEIGHT, AgentRecord
 from zmesh.errors import (
     ConfigurationError,
+    UsageError,
 )
 from zmesh.messaging.denials import Denials
 from zmesh.messaging.durable.recipients import Recipients
@@ -69,6 +71,7 @@ from zmesh.messaging.validation import (
     check_destination,
     check_progress,
     check_seconds,
+    check_wait,
     check_wait_for_ready,
     checked_capabilities,
     checked_capability,
@@ -453,6 +456,7 @@ class Agent:
         sealed: bool = False,
         durable: bool = False,
         encoding: Encoding = _BYTES,
+        wait: bool = True,
     ) -> Receipt:
         """Send bytes to every other agent that has joined a group. For typed values, use ``AgentNetwork.topic``.
 
@@ -468,12 +472,14 @@ class Agent:
                 Offline members get a copy too, unless they have left the group. With ``sealed``, their nodes must
                 still be in the registry.
             encoding: How the payload is encoded, so that typed subscribers, tools and browsers can decode it.
+            wait: If false, never wait for a member. One that has no room misses the message, and is told so.
 
         Returns:
             A receipt. For a durable message, its ``handled()`` waits for all copies.
 
         Raises:
-            UsageError: The name has a wildcard, or ``key`` is combined with ``sealed`` or ``durable``.
+            UsageError: The name has a wildcard, ``key`` is combined with ``sealed`` or ``durable``, or ``wait=False``
+                with ``durable``.
             MessageTooLarge: The payload exceeds ``max_message_bytes``, or 1 MiB for a durable message.
             UnknownAgent: A durable message has no receiver.
             JournalError: A durable message could not be stored.
@@ -485,7 +491,11 @@ class Agent:
         # Reject a ``group`` that is not a string. ``groups.publish`` would treat None as a broadcast to all agents.
         if type(group) is not str:
             checked_group_name(group)
-        is_plain = priority is _NORMAL and not (sealed or durable)
+        if wait is not True:
+            check_wait(wait)
+            if durable:
+                raise UsageError("wait=False has no effect with durable=True: a durable message is never dropped")
+        is_plain = priority is _NORMAL and wait and not (sealed or durable)
         receipt = None
         if is_plain and not (key or (self._tracing.is_on and self._tracing.applies())):
             receipt = self._groups.publish_at_once(self.agent_id, group, payload, encoding)
@@ -493,7 +503,7 @@ class Agent:
             # The defaults have the message type COMMAND, but an ordinary publication does not use that field.
             options = DEFAULT_OPTIONS
             if not is_plain or encoding is not _BYTES:
-                options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable)
+                options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable, is_droppable=not wait)
             receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
         return await self._pacer.flush(receipt) if should_flush else receipt
 
@@ -512,6 +522,7 @@ class Agent:
         durable: bool,
         sealed: bool = False,
         event_id: EventId | None = None,
+        wait: bool = True,
     ) -> Receipt:
         """Internal. Like ``publish``, for a serialized event of a typed topic.
 
@@ -521,7 +532,7 @@ class Agent:
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, sealed, durable, classes, event_id)
+        options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, sealed, durable, classes, event_id, not wait)
         receipt = await self._manager.publish(self.agent_id, group, payload, options, key)
         return await self._pacer.flush(receipt) if should_flush else receipt
 
@@ -540,7 +551,14 @@ class Agent:
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def join_group(
-        self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
+        self,
+        group: str,
+        *,
+        last: int = 0,
+        last_values: bool = False,
+        queue: str | None = None,
+        newest: bool = False,
+        overflow: Overflow | None = None,
     ) -> None:
         """Subscribe to a group (topic). Returns when all known nodes have learned of the subscription.
 
@@ -556,12 +574,17 @@ class Agent:
                 waits a few heartbeats, until the publishers know it. Queue groups get no retained messages.
             newest: Receive one message at a time, and only the newest per topic, publisher, key and priority.
                 Older messages are dropped, and counted as ``lost_superseded``. Publishers never wait for this agent.
+            overflow: What happens when the agent falls behind. With ``Overflow.BLOCK``, publishers wait for as long as
+                its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and ``on_missed`` reports what
+                has not fitted. By default, they wait unless the agent is stalled, or holds back a faster one.
 
         Raises:
             UsageError: The name or the combination of options is invalid.
+            Refused: The mesh's policy does not allow the subscription. ``BLOCK`` needs more than the right to watch.
         """
         self._manager.check_open(self)
-        await self._groups.memberships.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
+        last = checked_last(last, last_values)
+        await self._groups.memberships.join(self, group, last, queue, is_conflated=newest, overflow=overflow)
         await self._manager.recipients.reporter.announce_membership(self, group, queue, is_present=True)
         if queue is not None and not self._manager.health.is_starting(self.agent_id):
             await self._groups.memberships.wait_until_queue_is_known(self.agent_id, group)

@@ -51,18 +51,18 @@ class Denials:
         self._registry = registry
         self._memberships = memberships
         self._pauses = PausedWatches(runtime.incidents)
-        # Maps the (agent id, topic) of each forbidden subscription to its queue, and the function that joins.
-        self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}
+        # Maps the (agent id, topic) of each forbidden subscription to the act that it needs, and its ``Join``.
+        self._waiting: dict[tuple[int, str], tuple[Act, Join]] = {}
 
-    async def join_when_allowed(self, agent_id: int, topic: str, queue: str | None, join: Join) -> None:
+    async def join_when_allowed(self, agent_id: int, topic: str, act: Act, join: Join) -> None:
         """Call ``join`` now. If the policy forbids the subscription, return at once, and call it again later."""
         try:
             await join()
         except Refused:
             # If the policy allows the subscription, the refusal has another cause, and waiting would not help.
-            if self._access.allows(subscription_act(queue), topic, agent_id):
+            if self._access.allows(act, topic, agent_id):
                 raise
-            self._waiting[agent_id, topic] = queue, join
+            self._waiting[agent_id, topic] = act, join
             self.reconcile()
 
     def leave(self, agent_id: int, topic: str) -> None:
@@ -88,12 +88,12 @@ class Denials:
     def _join_allowed(self) -> None:
         """Start the waiting subscriptions that the policy allows now, and drop those of closed agents."""
         agents = self._registry.agents_of(self._runtime.node_id)
-        for (agent_id, topic), (queue, join) in list(self._waiting.items()):
+        for (agent_id, topic), (act, join) in list(self._waiting.items()):
             if agent_id not in agents:
                 del self._waiting[agent_id, topic]
-            elif self._access.allows(subscription_act(queue), topic, agent_id):
+            elif self._access.allows(act, topic, agent_id):
                 del self._waiting[agent_id, topic]
-                self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, queue, join), f"joining {topic}")
+                self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, act, join), f"joining {topic}")
 
     def _denied_services(self) -> Iterator[tuple[str, str]]:
         """Yield (description, reason) for each service that the policy forbids."""
@@ -114,14 +114,14 @@ class Denials:
         access = self._access
         node_id = self._runtime.node_id
         # Publishers authorize the members of a queue group by agent, and other subscribers by node.
-        subscriptions: list[tuple[str, str, int | None]] = []
+        subscriptions: list[tuple[str, Act, int | None]] = []
         for topic, member, _, queue in self._memberships.subscribers():
-            subscriptions.append((topic, queue, member if queue else None))
-        for (agent_id, topic), (wanted_queue, _) in self._waiting.items():
-            subscriptions.append((topic, wanted_queue or "", agent_id))
-        for topic, queue, checked_agent in subscriptions:
-            if not access.allows(subscription_act(queue), topic, checked_agent):
-                yield f"membership in the group {topic}", access.explain(node_id, subscription_act(queue), topic)
+            subscriptions.append((topic, subscription_act(queue), member if queue else None))
+        for (agent_id, topic), (act, _) in self._waiting.items():
+            subscriptions.append((topic, act, agent_id))
+        for topic, act, checked_agent in subscriptions:
+            if not access.allows(act, topic, checked_agent):
+                yield f"membership in the group {topic}", access.explain(node_id, act, topic)
 
 
 def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:

@@ -64,6 +64,7 @@ class SendOptions(Struct, frozen=True, gc=False):
     is_durable: bool = False
     classes: str = ""  # The classes of a typed event travel in a header (``topics/class_names.py``).
     event_id: EventId | None = None
+    is_droppable: bool = False  # The message is published with ``wait=False``.
 
     def __post_init__(self) -> None:
         if type(self.message_type) is not MessageType:
@@ -92,6 +93,27 @@ def check_mailbox(limit: object, overflow: object) -> None:
         raise ConfigurationError(f"mailbox_limit={limit!r:.100} must be an integer of at least 1")
     if type(overflow) is not Overflow:
         raise ConfigurationError(f"overflow={overflow!r:.100} must be a zmesh.Overflow")
+
+
+def check_subscriber_overflow(overflow: object, queue: str | None, *, newest: bool) -> None:
+    """Check the option ``overflow`` of a subscription. Raises ``UsageError``."""
+    if overflow is None:
+        return
+    if type(overflow) is not Overflow or overflow is Overflow.FAIL:
+        raise UsageError(f"overflow={overflow!r:.100} must be zmesh.Overflow.BLOCK, DROP_OLDEST or DROP_NEWEST")
+    if queue is not None:
+        raise UsageError(
+            "overflow= cannot be combined with queue=: publishers always wait for a queue group, unless they have "
+            "wait=False"
+        )
+    if newest:
+        raise UsageError("overflow= cannot be combined with newest=True, which keeps only the newest event of each key")
+
+
+def check_wait(wait: object) -> None:
+    """Check the option ``wait`` of a publisher. Raises ``UsageError``."""
+    if type(wait) is not bool:
+        raise UsageError(f"wait={wait!r:.60} must be True or False")
 
 
 def checked_concurrency(concurrency: object, default: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:

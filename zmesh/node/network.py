@@ -442,21 +442,23 @@ class AgentNetwork(RemoteFactory, Messenger):
         return await self._node_on_loop.agent_manager.broadcast(payload, encoding)
 
     @overload
-    def topic(self, name: str, kind: type[T], *, batch: bool = ...) -> Topic[T]: ...
+    def topic(self, name: str, kind: type[T], *, batch: bool = ..., wait: bool = ...) -> Topic[T]: ...
     @overload
-    def topic(self, name: str, kind: object = ..., *, batch: bool = ...) -> Topic[Any]: ...
-    def topic(self, name: str, kind: object = Any, *, batch: bool = False) -> Topic[Any]:
+    def topic(self, name: str, kind: object = ..., *, batch: bool = ..., wait: bool = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any, *, batch: bool = False, wait: bool = True) -> Topic[Any]:
         """Return a topic to publish or subscribe to: ``await network.topic("sensors.hall", float).publish(21.5)``.
 
         Args:
             name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
             kind: The type of the values, which can be any type that a function can take.
             batch: Allow batches across topics, as on a client. A node batches its topics even without this option.
+            wait: If false, ``publish`` never waits for a subscriber, not even for one with ``Overflow.BLOCK``. One that
+                has no room misses the event, and is told so. Durable events are never dropped.
 
         Raises:
             UsageError: The name is invalid, or the type cannot be serialized.
         """
-        return Topic(LocalTopics(self._reference), name, kind)
+        return Topic(LocalTopics(self._reference), name, kind, wait=wait)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.

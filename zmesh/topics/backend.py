@@ -16,9 +16,10 @@ from typing import Final, Protocol, Self
 
 from msgspec import Struct
 
+from zmesh.base.model import Overflow
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
-from zmesh.messaging.validation import EventId, check_seconds, checked_group, checked_queue
+from zmesh.messaging.validation import EventId, check_seconds, check_subscriber_overflow, checked_group, checked_queue
 
 # A warning about missed events gives this reason if ``EventBatch.was_forbidden`` is set.
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
@@ -44,6 +45,8 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
 
     The node needs it to keep the subscriber from waiting for itself. A node before version 0.9 ignores it.
     """
+    wait: bool = True
+    """Whether publishing waits for slow subscribers. It is true for a durable event, which is never dropped."""
 
 
 PLAIN: Final = PublishOptions()
@@ -52,10 +55,10 @@ CLEAR: Final = PublishOptions(clear=True)
 
 
 def publish_options(
-    *, retain: bool, ttl_s: float | None, durable: bool, sealed: bool = False, classes: str = ""
+    *, retain: bool, ttl_s: float | None, durable: bool, sealed: bool = False, classes: str = "", wait: bool = True
 ) -> PublishOptions:
     """Check the options of a publication. Raises ``UsageError``."""
-    has_other_options = classes or durable or sealed or ttl_s is not None
+    has_other_options = classes or durable or sealed or ttl_s is not None or not wait
     if not has_other_options:
         # The two usual cases share constants, so that they create no object.
         return RETAIN if retain else PLAIN
@@ -67,7 +70,8 @@ def publish_options(
             raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
         ttl_s = float(min(ttl_s, MAX_TTL_S))
     # A header is not encrypted, so it would reveal the class of a sealed event.
-    return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes="" if sealed else classes)
+    classes = "" if sealed else classes
+    return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes=classes, wait=wait or bool(durable))
 
 
 class PackedEvent(Struct, array_like=True, eq=False, gc=False):
@@ -104,6 +108,7 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
     """
     last: int = 0
     """How many retained messages to receive first. Only code in the node's own process sets this."""
+    overflow: Overflow | None = None
 
     def checked(self) -> Self:
         """Raise ``UsageError`` if the options are invalid for a typed or a durable subscription."""
@@ -120,7 +125,13 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
                 raise UsageError("queue= cannot be combined with newest or last_values: a queue gets each new event")
         elif self.durable:
             raise UsageError("durable=True needs a name under which the events are kept: add queue='NAME'")
+        check_subscriber_overflow(self.overflow, self.queue, newest=self.newest)
         return self
+
+    @property
+    def drops(self) -> bool:
+        """Whether the subscriber has chosen to miss events when it is slow, so that a gap needs no warning."""
+        return self.overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST)
 
     @property
     def is_on_demand(self) -> bool:

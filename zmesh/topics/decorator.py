@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import check_served_concurrency
@@ -33,6 +34,7 @@ def subscriber(
     last_values: bool = False,
     durable: bool = False,
     concurrency: int = 1,
+    overflow: Overflow | None = None,
 ) -> Callable[[Marked], Marked]:
     """Declare a function or a method that is called for each event of a topic. The function is returned unchanged.
 
@@ -55,6 +57,9 @@ def subscriber(
         last_values: Receive the retained values first.
         durable: Keep durable events for the ``queue`` while none of its subscribers is running.
         concurrency: How many events one worker handles at a time. The default of 1 keeps them in order.
+        overflow: What happens when the subscriber falls behind. With ``Overflow.BLOCK``, publishers wait for as
+            long as its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and it misses what
+            does not fit. By default, they wait unless it is stalled, or holds back a faster subscriber.
 
     Raises:
         UsageError: An option is invalid, or the name has MQTT's wildcards.
@@ -62,7 +67,8 @@ def subscriber(
     # Used without parentheses, the decorator receives the function in place of the topic.
     if callable(topic):
         raise UsageError('@zmesh.subscriber needs the name of a topic, as in @zmesh.subscriber("sensors.*")')
-    options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable).checked(), concurrency)
+    subscription = SubscribeOptions(topic, queue, newest, last_values, durable, overflow=overflow)
+    options = SubscriberOptions(subscription.checked(), concurrency)
     check_served_concurrency(concurrency)
 
     def mark(target: Any) -> Any:

@@ -20,9 +20,9 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
-from zmesh.base.model import Encoding, MessagePriority, MissedMessages
+from zmesh.base.model import Encoding, MessagePriority, MissedMessages, Overflow
 from zmesh.base.wildcards import matches
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined, UsageError
 from zmesh.messaging.agent import Agent
@@ -30,7 +30,7 @@ from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.node_interface import SERVING, NodeParts, NodeReference, serving_references
-from zmesh.security.policy.rules import Act
+from zmesh.security.policy.rules import Act, subscription_act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     PLAIN,
@@ -195,6 +195,10 @@ class LocalTopics:
             while True:
                 if is_on_demand:
                     yield EventBatch()
+                elif reader.has_only_gaps:
+                    # No further event may come, so the subscriber must not need one to learn what it has missed.
+                    yield reader.batch_of_gaps()
+                    continue
                 message = await reader.next_message()
                 if message is None:
                     raise NotJoined(f"the subscription to {options.topic!r} has ended: its node has left the mesh")
@@ -233,10 +237,19 @@ async def publish(
         for payload, key in map(astuple, batch.events):
             # Only ``publish_event`` takes class names, and the id that identifies an event that a client resends.
             if classes or (durable and event_id is not None):
-                receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
+                receipt = await agent.publish_event(
+                    topic, payload, key, classes, durable, sealed, event_id, options.wait
+                )
             else:
                 receipt = await agent.publish(
-                    topic, payload, key=key, priority=priority, sealed=sealed, durable=durable, encoding=encoding
+                    topic,
+                    payload,
+                    key=key,
+                    priority=priority,
+                    sealed=sealed,
+                    durable=durable,
+                    encoding=encoding,
+                    wait=options.wait,
                 )
             if options.ttl_s:
                 _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
@@ -325,7 +338,14 @@ def _loop_name(options: SubscribeOptions) -> str | None:
 async def add_topic(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
     """Subscribe an agent, which keeps its other topics. ``last_values`` includes the values in the store."""
     topic = options.topic
-    join_group = partial(agent.join_group, topic, last=options.last, queue=options.queue, newest=options.newest)
+    join_group = partial(
+        agent.join_group,
+        topic,
+        last=options.last,
+        queue=options.queue,
+        newest=options.newest,
+        overflow=options.overflow,
+    )
     if options.last_values and options.queue is None:
         async with _retained_of(node).following(agent.agent_id, [topic], is_newest=options.newest):
             await join_group(last_values=True)
@@ -341,7 +361,8 @@ async def join_when_allowed(
 ) -> None:
     """Like ``join``, for a served subscriber, which is paused instead of refused while the policy forbids it."""
     start = partial(join, node, agent, options, function, former_pattern)
-    await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, options.queue, start)
+    act = subscription_act(options.queue, is_blocking=options.overflow is Overflow.BLOCK)
+    await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, act, start)
 
 
 class _Gap(NamedTuple):
@@ -363,8 +384,32 @@ class MailboxReader:
         self._gaps: deque[_Gap] = deque()
 
     def record_gap(self, missed: MissedMessages) -> None:
-        if missed.group is not None:
+        if missed.group is None:
+            return
+        if not self._mailbox.is_gap_ahead:
             self._gaps.append(_Gap(self._mailbox.delivered, missed))
+            return
+        # The oldest waiting messages were dropped. They count as taken, and join any gap that the reader has reached.
+        self._taken += missed.count
+        reached = self._take_gaps(up_to=self._taken)
+        merged = replace(missed, count=missed.count + reached.missed, was_forbidden=reached.was_forbidden)
+        self._gaps.appendleft(_Gap(self._taken, merged))
+
+    @property
+    def has_only_gaps(self) -> bool:
+        return bool(self._gaps) and not self._mailbox.backlog
+
+    def batch_of_gaps(self) -> EventBatch:
+        return self._take_gaps(up_to=self._mailbox.delivered)
+
+    def _take_gaps(self, up_to: int) -> EventBatch:
+        """Build a batch without events, which reports the gaps up to this position."""
+        result = EventBatch()
+        while self._gaps and self._gaps[0].position <= up_to:
+            gap = self._gaps.popleft().missed
+            result.missed += gap.count
+            result.was_forbidden |= gap.was_forbidden
+        return result
 
     async def next_message(self) -> ReceivedMessage | None:
         """Wait for a published message. Every agent also receives broadcasts, which are dropped here."""
@@ -380,11 +425,7 @@ class MailboxReader:
 
     def batch_from(self, first: ReceivedMessage, *, is_alone: bool) -> EventBatch:
         """Build a batch with the gaps before ``first``, that message, and unless ``is_alone``, the waiting ones."""
-        result = EventBatch()
-        while self._gaps and self._gaps[0].position < self._taken:
-            gap = self._gaps.popleft().missed
-            result.missed += gap.count
-            result.was_forbidden |= gap.was_forbidden
+        result = self._take_gaps(up_to=self._taken - 1)
         _add_event(result, first, first.message_id if first.is_durable else "")
         if not is_alone:
             self._add_waiting(result, BATCH_BYTES - len(first.payload))

@@ -16,10 +16,11 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
-from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
+from zmesh.messaging.validation import check_seconds, check_wait, checked_group, checked_group_name, checked_key
 from zmesh.serialization import graph
 from zmesh.serialization.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
 from zmesh.serialization.mismatch import warn_once
@@ -108,9 +109,11 @@ class Topic(Generic[T]):
     Topics need no declaration, and this object holds no resources. In the byte-level API, a topic is called a group.
     """
 
-    def __init__(self, backend: TopicBackend, name: str, kind: object) -> None:
+    def __init__(self, backend: TopicBackend, name: str, kind: object, *, wait: bool = True) -> None:
         self.name = checked_group(name)
         """The topic's name, or a pattern with wildcards."""
+        check_wait(wait)
+        self._wait = wait
         self._backend = backend
         self._is_pattern = is_pattern(name)
         # The header lists the classes of the topic's type (``class_names.py``). It is computed at the first
@@ -135,7 +138,8 @@ class Topic(Generic[T]):
     ) -> None:
         """Send a value to every subscriber of the topic, and to one member of each queue group.
 
-        This waits if subscribers fall behind, or while the client's node restarts. The program may exit afterwards.
+        This waits while the client's node restarts, and if subscribers fall behind, unless the topic has
+        ``wait=False``. The program may exit afterwards.
 
         Args:
             value: A value of the topic's type.
@@ -159,7 +163,7 @@ class Topic(Generic[T]):
         if key != "":
             checked_key(key)
         options = RETAIN if retain else PLAIN
-        has_other_options = durable or sealed or ttl_s is not None
+        has_other_options = durable or sealed or ttl_s is not None or not self._wait
         if has_other_options or self._may_need_header:
             options = self._options(value, retain, durable, sealed, ttl_s)
         # A publisher waits for slow subscribers. If the caller also reads this topic, it could wait for itself forever,
@@ -205,7 +209,9 @@ class Topic(Generic[T]):
             header = header_of(self._reader.type, 0, cls) or header
             if sealed and OWN_CLASS in header:
                 warn_once(f"a subscriber may take a sealed `{cls.__name__}` for another class: tag the classes")
-        return publish_options(retain=retain, ttl_s=ttl_s, durable=durable, sealed=sealed, classes=header)
+        return publish_options(
+            retain=retain, ttl_s=ttl_s, durable=durable, sealed=sealed, classes=header, wait=self._wait
+        )
 
     def _pack(self, value: T) -> bytes:
         """Serialize a value. That checks no types, so the payload is also decoded, as a subscriber would decode it."""
@@ -237,7 +243,13 @@ class Topic(Generic[T]):
         await self._backend.flush(self.name)
 
     def subscribe(
-        self, *, queue: str | None = None, newest: bool = False, last_values: bool = False, durable: bool = False
+        self,
+        *,
+        queue: str | None = None,
+        newest: bool = False,
+        last_values: bool = False,
+        durable: bool = False,
+        overflow: Overflow | None = None,
     ) -> Subscription[T]:
         """Receive the topic's events: ``async with topic.subscribe() as events``.
 
@@ -246,6 +258,9 @@ class Topic(Generic[T]):
             newest: Skip to the newest event of each topic and key. Publishers never wait for this subscriber.
             last_values: Receive the retained values first.
             durable: Keep durable events for the ``queue`` while none of its subscribers is running.
+            overflow: What happens when the subscriber falls behind. With ``Overflow.BLOCK``, publishers wait for as
+                long as its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and it misses what
+                does not fit. By default, they wait unless it is stalled, or holds back a faster subscriber.
 
         Returns:
             A subscription, which begins when it is entered, awaited or first read.
@@ -256,8 +271,8 @@ class Topic(Generic[T]):
         # A digest of the command line lets the mesh recognize this program's durable groups after a deploy.
         script = getattr(sys.modules.get("__main__"), "__file__", None) or os.getpid()
         command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if durable else ""
-        options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command).checked()
-        return Subscription(self._backend, options, self._reader)
+        options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command, overflow=overflow)
+        return Subscription(self._backend, options.checked(), self._reader)
 
     def __repr__(self) -> str:
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
@@ -498,9 +513,11 @@ class Subscription(Generic[T]):
     def _record_gap(self, batch: EventBatch) -> None:
         self.missed += batch.missed
         self._has_gap = True
+        if self._options.drops and not batch.was_forbidden:
+            return
         too_slow = (
-            "because it was read too slowly or the network was interrupted: subscribe with newest=True to skip old "
-            "events, or with its own queue= to get every one, and publish with durable=True for outages"
+            "because it was read too slowly or the network was interrupted: subscribe with overflow=Overflow.BLOCK to "
+            "get every event, or with newest=True to skip old ones, and publish with durable=True for outages"
         )
         reason = FORBIDDEN_GAP if batch.was_forbidden else too_slow
         self._warn(f"has missed {batch.missed:,} events, {reason}")

@@ -7,6 +7,7 @@ from msgspec.structs import astuple, replace
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord, TracedDurableRecord
 from zmesh.messaging.protocol.frames import (
     BundleFrame,
+    DroppableTopicRecordGroup,
     EncodedRecordGroup,
     EncodedTopicRecordGroup,
     FeatureFrame,
@@ -58,10 +59,12 @@ def frame_as_sent(frame: Frame) -> Frame:
     return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])
 
 
-def _topic_group_as_sent(record_group: EncodedTopicRecordGroup) -> TopicRecordGroup:
-    if record_group.encoding:
+def _topic_group_as_sent(record_group: DroppableTopicRecordGroup) -> TopicRecordGroup:
+    if record_group.is_droppable:
         return record_group
-    ranked = RankedTopicRecordGroup(*astuple(record_group)[:-1])
+    if record_group.encoding:
+        return EncodedTopicRecordGroup(*astuple(record_group)[:-1])
+    ranked = RankedTopicRecordGroup(*astuple(record_group)[:-2])
     return ranked if ranked.priority != 1 else _plain(TracedTopicRecordGroup(*astuple(ranked)[:-2]))
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, Self, TypeVar
 
+from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
 from zmesh.client.topics.publishing import BaseBurst, Bursts, ClientPublisher, subscribe_request
@@ -40,7 +41,13 @@ class BlockingTopic(Generic[T]):
         self._topic = topic
 
     def subscribe(
-        self, *, queue: str | None = None, newest: bool = False, last_values: bool = False, durable: bool = False
+        self,
+        *,
+        queue: str | None = None,
+        newest: bool = False,
+        last_values: bool = False,
+        durable: bool = False,
+        overflow: Overflow | None = None,
     ) -> BlockingSubscription[T]:
         """Receive the topic's events: ``with topic.subscribe() as events``.
 
@@ -49,6 +56,9 @@ class BlockingTopic(Generic[T]):
             newest: Skip to the newest event of each topic and key. Publishers never wait for this subscriber.
             last_values: Receive the retained values first.
             durable: Keep durable events for the ``queue`` while none of its subscribers is running.
+            overflow: What happens when the subscriber falls behind. With ``Overflow.BLOCK``, publishers wait for as
+                long as its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and it misses what
+                does not fit. By default, they wait unless it is stalled, or holds back a faster subscriber.
 
         Returns:
             A subscription that has already begun.
@@ -57,7 +67,9 @@ class BlockingTopic(Generic[T]):
             UsageError: The options cannot be combined, or the name has MQTT's wildcards.
             Refused: The mesh's policy does not allow subscribing to the topic.
         """
-        subscription = self._topic.subscribe(queue=queue, newest=newest, last_values=last_values, durable=durable)
+        subscription = self._topic.subscribe(
+            queue=queue, newest=newest, last_values=last_values, durable=durable, overflow=overflow
+        )
         return BlockingSubscription(run_blocking(subscription.__aenter__()))
 
     def __repr__(self) -> str:
@@ -76,7 +88,8 @@ class BlockingTopic(Generic[T]):
     ) -> None:
         """Send a value to every subscriber of the topic, and to one member of each queue group.
 
-        This waits if subscribers fall behind, or while the client's node restarts. The program may exit afterwards.
+        This waits while the client's node restarts, and if subscribers fall behind, unless the topic has
+        ``wait=False``. The program may exit afterwards.
 
         Args:
             value: A value of the topic's type.
@@ -192,8 +205,8 @@ class BlockingClientTopics(ClientPublisher):
         super().__init__(sender, bursts, shares_burst=shares_burst)
         self._background_limit = background_limit
 
-    def topic(self, name: str, kind: object) -> BlockingTopic[Any]:
-        return BlockingTopic(Topic(self, name, kind))
+    def topic(self, name: str, kind: object, *, wait: bool = True) -> BlockingTopic[Any]:
+        return BlockingTopic(Topic(self, name, kind, wait=wait))
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
         max_message_bytes = self._background_limit()

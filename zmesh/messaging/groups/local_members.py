@@ -22,10 +22,11 @@ from msgspec.structs import replace
 
 from zmesh.base.bounded import BoundedCache
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import MessagePriority, MessageType, MissedMessages
+from zmesh.base.model import MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
 from zmesh.errors import Refused
 from zmesh.messaging.groups.backpressure.busy_notices import BusyNotices
+from zmesh.messaging.groups.backpressure.dropping import DroppingBuffer
 from zmesh.messaging.groups.backpressure.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -60,6 +61,7 @@ BROADCAST_TOPIC: Final = b"*\0"
 GROUP: Final = b"g"[0]
 PATTERN: Final = b"p"[0]
 CONFLATED: Final = b"n"[0]
+DROPPING: Final = (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST)
 
 
 def topic_of(group: str | None) -> bytes:
@@ -329,6 +331,11 @@ class LocalMembers:
         self._joined: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
         self._members_of_cache: BoundedCache[bytes, tuple[int, ...]] = BoundedCache(MAX_CACHED_TOPICS)
+        # The key is a subscription's group or pattern, and its agent. Those with the default are not listed.
+        self._overflows: dict[tuple[str, int], Overflow] = {}
+        self._subscriptions_cache: BoundedCache[str, list[tuple[str, int]]] = BoundedCache(MAX_CACHED_TOPICS)
+        # An agent gets a buffer with its first message that may be dropped.
+        self._buffers: dict[int, DroppingBuffer] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         # Every agent gets broadcasts, but only these pass them to a user's code.
         self._broadcast_listeners: dict[int, None] = {}
@@ -352,7 +359,7 @@ class LocalMembers:
     def is_joined(self, topic: bytes) -> bool:
         return topic in self._joined
 
-    def join(self, agent_id: int, group: str, last: int) -> bytes:
+    def join(self, agent_id: int, group: str, last: int, overflow: Overflow | None = None) -> bytes:
         """Add an agent to a group, and return the group's topic.
 
         ``last`` is the number of retained messages that the agent wants to receive.
@@ -361,7 +368,12 @@ class LocalMembers:
         self._joined.setdefault(topic, {})[agent_id] = last
         if topic[0] == PATTERN:
             self._patterns.add(group, agent_id)
+        if overflow is None:
+            self._overflows.pop((group, agent_id), None)
+        else:
+            self._overflows[group, agent_id] = overflow
         self._members_of_cache.clear()
+        self._subscriptions_cache.clear()
         return topic
 
     def leave(self, agent_id: int, topic: bytes) -> bool:
@@ -372,7 +384,9 @@ class LocalMembers:
         del members[agent_id]
         if topic[0] == PATTERN:
             self._patterns.discard(group_of(topic) or "", agent_id)
+        self._overflows.pop((group_of(topic) or "", agent_id), None)
         self._members_of_cache.clear()
+        self._subscriptions_cache.clear()
         if not members:
             del self._joined[topic]
         return not members
@@ -384,7 +398,16 @@ class LocalMembers:
         """Forget an agent that was closed."""
         self._broadcast_listeners.pop(agent_id, None)
         self._last_published_topic.pop(agent_id, None)
+        self._buffers.pop(agent_id, None)
         self.slow_consumers.forget(agent_id)
+
+    def has_joined(self, agent_id: int, group: str) -> bool:
+        """Whether an agent has joined exactly this group or pattern."""
+        return agent_id in self._joined.get(topic_of(group), ())
+
+    def overflow_of(self, agent_id: int, group: str) -> Overflow | None:
+        """Return the option with which an agent has joined exactly this group or pattern. None is the default."""
+        return self._overflows.get((group, agent_id))
 
     def all(self) -> list[tuple[str, int]]:
         """Return all memberships as (group or pattern, agent id) pairs."""
@@ -421,6 +444,28 @@ class LocalMembers:
             self._members_of_cache.put(topic, found)
         return found
 
+    def subscriptions_to(self, group: str | None) -> list[tuple[str, int]]:
+        """Return the memberships that receive a group, as (group or pattern, agent id) pairs. Broadcasts have none."""
+        if group is None:
+            return []
+        found = self._subscriptions_cache.get(group)
+        if found is None:
+            names = [group, *(pattern for pattern in self._patterns.patterns if matches(pattern, group))]
+            found = [(name, agent_id) for name in names for agent_id in self._joined.get(topic_of(name), ())]
+            self._subscriptions_cache.put(group, found)
+        return found
+
+    def _dropping_overflow(self, agent_id: int, group: str | None) -> Overflow | None:
+        """Return how an agent has chosen to drop a group's messages, or None if any of its subscriptions has not."""
+        overflow = None
+        for subscription in self.subscriptions_to(group):
+            _, member = subscription
+            if member == agent_id:
+                overflow = self._overflows.get(subscription)
+                if overflow not in DROPPING:
+                    return None
+        return overflow
+
     def count(self, topic: bytes) -> int:
         """Return the number of local agents that receive ``topic``."""
         return len(self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic))
@@ -449,15 +494,17 @@ class LocalMembers:
     def listeners(self, group: str | None, *, is_own: bool) -> list[int]:
         """Return the agents that want a publisher's messages to a group or pattern. None stands for broadcasts.
 
-        ``is_own`` means that the publisher is this node. The publishing agents are then left out.
+        ``is_own`` means that the publisher is this node. The publishing agents are then left out. Those that have
+        chosen to drop messages are always left out.
         """
         topic = topic_of(group)
         if group is None:
             agents = list(self._broadcast_listeners)
         elif is_pattern(group):
-            agents = [agent_id for joined, agent_id in self.all() if overlaps(joined, group)]
+            waited_for = (member for member in self.all() if self._overflows.get(member) not in DROPPING)
+            agents = [agent_id for joined, agent_id in waited_for if overlaps(joined, group)]
         else:
-            agents = list(self.members_of(topic))
+            agents = [agent_id for agent_id in self.members_of(topic) if not self._dropping_overflow(agent_id, group)]
         if not is_own:
             return agents
         return [agent_id for agent_id in agents if self._last_published_topic.get(agent_id) != topic]
@@ -547,6 +594,21 @@ class LocalMembers:
                     self._last_published_topic[agent_id] = topic
                     continue
 
+                messages = published_messages(record_group, first, frame.timestamp, origin, trace)
+                if length > 1 and busy_notices is not None:
+                    messages = chain.from_iterable(busy_notices.chunks(messages, length))
+                # The two Nones are ``reply_to`` and ``deadline``.
+                batch = Batch(messages, length, UNMETERED, None, credit_bytes, None)
+                batch.trace = trace or NO_TRACE
+                if not is_plain:
+                    self._apply_options(batch, frame)
+
+                is_replaying = agent_id in replays
+                if record_group.is_droppable or self._overflows or self._buffers:
+                    replay = replays.get(agent_id)
+                    if self._deliver_if_dropping(mailbox, batch, origin, first, replay, record_group.is_droppable):
+                        continue
+
                 # ``credit`` counts the agent's unhandled bytes from this source: ``hold`` adds to it below, and the
                 # mailbox subtracts. It is None if the agent has fallen too far behind, and so misses these messages.
                 urgent_bytes = credit_bytes * length if frame.priority >= HIGH else 0
@@ -554,24 +616,33 @@ class LocalMembers:
                 if credit is None:
                     slow_consumers.skip(agent_id, origin, first, length)
                     continue
-
                 # A mailbox that drops messages when it is full needs no backpressure, unless a replay holds them.
-                is_replaying = agent_id in replays
-                credit_window = UNMETERED if mailbox.drops and not is_replaying else credit
-                messages = published_messages(record_group, first, frame.timestamp, origin, trace)
-                if length > 1 and busy_notices is not None:
-                    messages = chain.from_iterable(busy_notices.chunks(messages, length))
-                # The two Nones are ``reply_to`` and ``deadline``.
-                batch = Batch(messages, length, credit_window, None, credit_bytes, None)
-                batch.trace = trace or NO_TRACE
-                if not is_plain:
-                    self._apply_options(batch, frame)
+                if is_replaying or not mailbox.drops:
+                    batch.credit_window = credit
 
                 unhandled = replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch)
                 if unhandled:
                     held_bytes += slow_consumers.hold(credit, credit_bytes * unhandled)
             first += length
         return held_bytes
+
+    def _deliver_if_dropping(
+        self, mailbox: Mailbox, batch: Batch, origin: Origin, first: int, replay: LateJoiner | None, is_droppable: bool
+    ) -> bool:
+        """Deliver or drop a batch, if the agent or the publisher has chosen not to wait. Otherwise return False."""
+        agent_id = mailbox.agent_id
+        buffer = self._buffers.get(agent_id)
+        overflow = self._dropping_overflow(agent_id, origin.group) if self._overflows else None
+        drops_by_itself = mailbox.drops and replay is None
+        if overflow is None and (not is_droppable or drops_by_itself):
+            if buffer is not None:
+                buffer.report_gap(origin)
+            return False
+        if buffer is None:
+            buffer = self._buffers[agent_id] = DroppingBuffer(self._runtime, mailbox, self._notify_missed)
+        if buffer.admit(batch, origin, first, overflow or Overflow.DROP_NEWEST):
+            buffer.hold(batch, mailbox.deliver(batch) if replay is None else replay.take_live(batch, first))
+        return True
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
         """Yield a frame's messages for an observer, such as ``zmesh listen``, after decryption and policy checks."""

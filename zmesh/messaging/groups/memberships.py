@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from zmesh.base.model import MissedMessages
+from zmesh.base.model import MissedMessages, Overflow
 from zmesh.base.records import MAX_QUEUES
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
@@ -40,6 +40,7 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.validation import (
     check_callback,
+    check_subscriber_overflow,
     checked_group,
     checked_queue,
 )
@@ -152,14 +153,28 @@ class Memberships:
     # -- joining and leaving -------------------------------------------------------------------------------------------
 
     async def join(
-        self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_conflated: bool = False
+        self,
+        agent: GroupMember,
+        group: str,
+        last: int,
+        queue: str | None,
+        *,
+        is_conflated: bool = False,
+        overflow: Overflow | None = None,
     ) -> None:
         """Add an agent to a group, and wait for the publishers to confirm. Implements ``Agent.join_group``."""
         if type(is_conflated) is not bool:
             raise UsageError(f"newest={is_conflated!r:.60} must be True or False")
         if is_conflated and queue is not None:
             raise UsageError("queue= and newest=True cannot be combined: a queue group receives every message")
-        self._runtime.access.check(subscription_act(queue), checked_group(group), agent.agent_id)
+        check_subscriber_overflow(overflow, queue, newest=is_conflated)
+        if overflow is not None and self._mailboxes[agent.agent_id].drops:
+            raise UsageError(
+                f"join_group(overflow=...) has no effect, because the mailbox of agent {agent.agent_id} already drops "
+                "messages: pass overflow= to either register_agent or join_group"
+            )
+        act = subscription_act(queue, is_blocking=overflow is Overflow.BLOCK)
+        self._runtime.access.check(act, checked_group(group), agent.agent_id)
         hint = mqtt_hint(group)
         if hint:
             logger.warning("%s", hint)
@@ -170,7 +185,7 @@ class Memberships:
         self._leave_queue(agent, group)
         topic = conflated_topic_of(group) if is_conflated else topic_of(group)
         try:
-            await self._subscribe(agent.agent_id, group, last, is_conflated)
+            await self._subscribe(agent.agent_id, group, last, is_conflated, overflow)
             await self._wait_for_peers()
             await self._wait_for_publishers(agent.agent_id, topic, last)
         finally:
@@ -233,7 +248,9 @@ class Memberships:
                 async with asyncio.timeout(REPLAY_CHECK_S):
                     await replay.done.wait()
 
-    async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> None:
+    async def _subscribe(
+        self, agent_id: int, group: str, last: int, is_conflated: bool, overflow: Overflow | None
+    ) -> None:
         """Subscribe to a group, without waiting for the publishers.
 
         Subscribing may call the agent's handler at once, with a retained message. The handler runs as its own task, and
@@ -253,7 +270,8 @@ class Memberships:
                 topic = self.conflating.join(agent_id, group, last)
             else:
                 self.subscriptions.start_replays(topic_of(group), agent_id, last)
-                topic = self._members.join(agent_id, group, last)
+                topic = self._members.join(agent_id, group, last, overflow)
+                self.subscriptions.choices.changed(agent_id, group)
                 self._members.update_pattern_incident()
                 self._publisher.deliver_retained(group, agent_id, last)
             self.subscriptions.subscribe(topic)
@@ -339,6 +357,7 @@ class Memberships:
     def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
         """Remove an agent from a topic. Returns the peers to notify, which are none unless it was the last member."""
         was_last = self._members.leave(agent_id, topic)
+        self.subscriptions.choices.changed(agent_id, group_of(topic) or "")
         if not was_last:
             was_last = self.conflating.leave(agent_id, topic, is_closed=is_closed)
         return self._release_topic(topic) if was_last else []

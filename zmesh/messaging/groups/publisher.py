@@ -22,6 +22,7 @@ from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import NetworkError
+from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.broadcast_topic import BroadcastTopic
@@ -51,7 +52,7 @@ from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind, TopicRecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.replay import PAGE_BYTES, RECORD_BYTES
-from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal
+from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, WaitingChoice, Withdrawal
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
@@ -151,8 +152,9 @@ class Publisher:
         self.history = FrameHistory(runtime, record.set_publications)
         self._policy_of_history = runtime.access.enforced  # The frames were published under this policy.
         self._incidents_check_at = 0.0
+        self.choices = SubscriberChoices(runtime, unicast)
         # Slow subscribers can ask this node to limit how much it publishes.
-        self._throttles = Throttles(runtime, unicast, self, away)
+        self._throttles = Throttles(runtime, unicast, self, away, self.choices)
         positions = PositionRequests(runtime, links)
         self._parts = TopicParts(
             runtime,
@@ -169,6 +171,7 @@ class Publisher:
             positions,
             self.history,
             self._throttles,
+            self.choices,
             self._awaiting_acks,
             away,
         )
@@ -412,6 +415,11 @@ class Publisher:
         self.invitations.forget_peer(node_id)
         self._end_subscriptions(node_id)
 
+    def session_renewed(self, node_id: str) -> None:
+        """Forget a peer's choices, because a change may have been lost. The peer sends them again."""
+        self._throttles.end_blocking(node_id)
+        self.choices.forget_peer(node_id)
+
     def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
         self._end_subscriptions(node_id)
         self.invitations.reset(node_id)
@@ -455,6 +463,7 @@ class Publisher:
         If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
         reconnects and resubscribes.
         """
+        self.choices.policy_changed()
         changed_peers = self._take_allowed_again()
         for node_id, group in self._end_forbidden():
             changed_peers.append(node_id)
@@ -643,6 +652,14 @@ class Publisher:
         for topic in self._matching(group):
             topic.update_room()
 
+    def _keep_waiting_for_blocking(self, topic: PublishedTopic, now: float) -> None:
+        """Keep the live nodes that have a subscriber with ``Overflow.BLOCK`` from counting as stalled."""
+        machine = topic.machine
+        behind = (node_id for node_id, node in machine.subscribers.items() if node.position < machine.next_record)
+        for node_id in self.choices.nodes_with(WaitingChoice.BLOCK, topic.origin.group, behind):
+            if node_id not in self._away:
+                machine.keep_waiting(now, node_id)
+
     def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
         """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
         now = self._runtime.clock()
@@ -664,6 +681,8 @@ class Publisher:
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
         for topic in [topic for topic, at in self._awaiting_acks.items() if at <= now]:
+            if self.choices.by_node:
+                self._keep_waiting_for_blocking(topic, now)
             topic.notify_subscribers(topic.machine.handle_timeout(now))
             due = topic.machine.next_deadline()
             if due is None:

@@ -25,6 +25,7 @@ from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.groups.backpressure.busy_notices import NOTICE_INTERVAL_S, BusyNotices
+from zmesh.messaging.groups.backpressure.choices import ChoiceUpdates
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
@@ -135,6 +136,7 @@ class Subscriptions:
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
         self._reporter = FeedReporter(runtime, links, self.peers, self._busy_notices)
+        self.choices = ChoiceUpdates(runtime, unicast, members, self.peers)
         unicast.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
@@ -289,6 +291,8 @@ class Subscriptions:
         """
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
             self._conflating_subscribers.receive_legacy_frame(feed.origin, feed.incarnation, frame)
+        if self.choices.sent:
+            self.choices.check_publisher(feed.origin)
         # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
         held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices)
         if held_bytes:
@@ -339,6 +343,8 @@ class Subscriptions:
         else:
             # TAIL means that the publisher is waiting for an acknowledgement.
             feed.subscriber.receive_position(now, control.position)
+            if self.choices.sent:
+                self.choices.remind(feed.origin)
             peer.prompt_until = now + PROMPT_POSITIONS_S
             self._reporter.delayed.hurry()
         self._reporter.report(feed, now)
@@ -478,6 +484,7 @@ class Subscriptions:
             supports_conflation,
             supports_observers,
         )
+        self.choices.send_all(node_id)
         self._announce_observers(peer)
         # ``reversed`` puts the broadcast topic last.
         for topic in (
@@ -500,6 +507,7 @@ class Subscriptions:
             peer.close()
             self.pending_peers.pop(peer, None)
             self._conflating_subscribers.forget_peer(node_id)
+            self.choices.forget_peer(node_id)
             for feed in peer.feeds.values():
                 self.replays.end(feed.replays.values())
                 position = feed.subscriber.expected or 0
@@ -522,12 +530,14 @@ class Subscriptions:
         """Subscribe to everything again at a peer that may have forgotten this node."""
         peer = self.peers.get(node_id)
         if peer is not None:
+            self.choices.send_all(node_id)
             peer.request_all_again()
             self._announce_observers(peer)
         self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
         """Mark the subscriptions that the new access policy forbids, and resubscribe to those that it allows again."""
+        self.choices.policy_changed()
         may = self._runtime.access.may_this_node
         for peer in self.peers.values():
             for feed in peer.feeds.values():

@@ -39,6 +39,7 @@ from zmesh.base.model import Encoding, MessageType, clean
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
 from zmesh.messaging.groups.backpressure.throttles import Throttles
@@ -65,6 +66,7 @@ from zmesh.messaging.pacing import START_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
+    DroppableTopicRecordGroup,
     EncodedTopicRecordGroup,
     RankedTopicRecordGroup,
     RetainedPage,
@@ -81,6 +83,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
+from zmesh.messaging.protocol.topic_codec import WaitingChoice
 from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     MAX_LATE_FRAMES,
@@ -98,7 +101,7 @@ from zmesh.messaging.protocol.topics import (
 from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import CLASSES_HEADER
-from zmesh.messaging.validation import check_encoding
+from zmesh.messaging.validation import SendOptions, check_encoding
 from zmesh.messaging.waiters import AckWaiters, SendQueue
 from zmesh.transport.interfaces import PublishSocket
 
@@ -141,6 +144,7 @@ class TopicParts(Struct, frozen=True):
     positions: PositionRequests  # asks subscribers to acknowledge at once
     history: FrameHistory  # the latest frames of all groups
     throttles: Throttles  # the limits that slow subscribers have asked for
+    choices: SubscriberChoices  # what subscribers have chosen with ``overflow=``
     # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers. The
     # first check comes after ``TAIL_WAIT.first_s``, when a silent subscriber is told how far the topic has got.
     awaiting_acks: dict[PublishedTopic, float]
@@ -281,6 +285,7 @@ class PublishedTopic(SendQueue):
         priority: int = NORMAL,
         trace: TraceHeaders | None = None,
         encoding: Encoding = BYTES,
+        is_droppable: bool = False,
     ) -> int:
         """Number a message and add it to the next frame. Returns the number."""
         if priority != self._priority or len(payload) > MAX_BURST_BYTES:
@@ -295,8 +300,9 @@ class PublishedTopic(SendQueue):
             or (record_group.keys is not None) != bool(key)
             or trace is not self._trace
             or encoding is not self._encoding
+            or is_droppable is not record_group.is_droppable
         ):
-            record_group = self._open_record_group(from_agent, key, trace, encoding)
+            record_group = self._open_record_group(from_agent, key, trace, encoding, is_droppable)
         record_group.payloads.append(payload)
         size = len(payload) + RECORD_OVERHEAD_BYTES
         if record_group.keys is not None:
@@ -311,13 +317,13 @@ class PublishedTopic(SendQueue):
         return number
 
     def _open_record_group(
-        self, from_agent: int, key: str, trace: TraceHeaders | None, encoding: Encoding
+        self, from_agent: int, key: str, trace: TraceHeaders | None, encoding: Encoding, is_droppable: bool
     ) -> TopicRecordGroup:
         """Add an empty record group to the frame, using the smallest wire type that can describe its messages."""
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
         self._payloads = payloads
-        is_plain = self._priority == NORMAL and trace is None and not key
+        is_plain = self._priority == NORMAL and trace is None and not key and not is_droppable
         self.sender = from_agent if is_plain else NO_SENDER
         self._trace = trace
         self._encoding = encoding
@@ -334,7 +340,10 @@ class PublishedTopic(SendQueue):
             after = self._last_critical_number
 
         record_group: TopicRecordGroup
-        if encoding is not BYTES:
+        if is_droppable:
+            fields = from_agent, payloads, keys, trace, self._priority, after, encoding
+            record_group = DroppableTopicRecordGroup(*fields, is_droppable=True)
+        elif encoding is not BYTES:
             record_group = EncodedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after, encoding)
         elif self._priority != NORMAL:
             record_group = RankedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after)
@@ -355,12 +364,13 @@ class PublishedTopic(SendQueue):
         trace: TraceHeaders | None = None,
         priority: int = NORMAL,
         encoding: Encoding = BYTES,
+        is_droppable: bool = False,
     ) -> int:
         """Number a message and send it in a frame of its own, with its options and its trace. Returns the number."""
         self.flush()
         self._frame_options = options
         self._priority = priority
-        record_group = self._open_record_group(from_agent, key, trace, encoding)
+        record_group = self._open_record_group(from_agent, key, trace, encoding, is_droppable)
         record_group.payloads.append(payload)
         if record_group.keys is not None:
             record_group.keys.append(key)
@@ -369,13 +379,12 @@ class PublishedTopic(SendQueue):
         self._frame_options = None
         return self._next_number - 1
 
-    def send_sealed(
-        self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int, encoding: Encoding
-    ) -> int:
+    def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, options: SendOptions) -> int:
         """Send the end-to-end encrypted payload ``sealed`` in its own frame. Returns the message number."""
         message_id = f"{self.receipt_prefix}{self._next_number:x}"
-        options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
-        return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
+        priority = options.priority
+        fields = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
+        return self.send_alone(from_agent, sealed, "", fields, trace, priority, options.encoding, options.is_droppable)
 
     # -- sending frames ------------------------------------------------------------------------------------------------
 
@@ -466,7 +475,7 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         link_copies = machine.published(now, count, data)
         parts.positions.frames_published(now)
-        if parts.throttles.groups:
+        if parts.throttles.groups and _uses_credit(record_groups):
             parts.throttles.charge(group, size)
         if group is not None:
             parts.history.add(HeldFrame(first, count, data, now, group))
@@ -579,7 +588,7 @@ class PublishedTopic(SendQueue):
         self.meter.add(now, count, size, record_groups)
         if parts.observers.feeds:
             parts.observers.offer(group, first, count, data)
-        if parts.throttles.groups:
+        if parts.throttles.groups and _uses_credit(record_groups):
             parts.throttles.charge(group, size)
 
         batch.room_bytes -= size
@@ -667,6 +676,18 @@ class PublishedTopic(SendQueue):
                         self._parts.large.send(effect.node_id, self.topic, frame)
                     else:
                         self._parts.large.send_repair(effect.node_id, self.topic, frame, priority)
+
+    def skip_slowest(self, may_skip: Collection[str]) -> None:
+        """Make room in the window at the expense of these nodes, because the user has chosen not to wait for them."""
+        for node_id in self.machine.skip_slowest(may_skip):
+            self._runtime.losses.record(
+                LossCause.LAGGING_SUBSCRIBER,
+                self.receipt_prefix,
+                self.machine.subscribers[node_id].position,
+                detail="the publisher does not wait for this slow node, which counts the messages that it misses",
+                to_node=node_id,
+                warns=False,
+            )
 
     def _report_lagging(self, node_id: str) -> None:
         group = self.origin.group
@@ -801,6 +822,11 @@ class PublishedTopic(SendQueue):
         allowance.
         """
         room = self.machine.room_bytes
+        if room <= 0 and self._parts.choices.by_node:
+            self.skip_slowest(
+                self._parts.choices.nodes_with(WaitingChoice.DROP, self.origin.group, self.machine.awaited())
+            )
+            room = self.machine.room_bytes
         if self._parts.throttles.groups:
             room = min(room, self._parts.throttles.room_bytes(self.origin.group))
         room_here = self._runtime.window_bytes - self._local_backlog_bytes
@@ -927,6 +953,11 @@ class PublishedTopic(SendQueue):
     def close(self, error: NetworkError) -> None:
         super().close(error)
         self._receipts.fail(error)
+
+
+def _uses_credit(record_groups: Iterable[TopicRecordGroup]) -> bool:
+    """Whether a frame has a message that was not published with ``wait=False``."""
+    return not all(record_group.is_droppable for record_group in record_groups)
 
 
 # -- flushing all topics of a node -------------------------------------------------------------------------------------

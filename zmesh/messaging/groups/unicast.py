@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
+from zmesh.base.records import NodeRecord
 from zmesh.errors import PeerLost
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
@@ -60,6 +61,8 @@ class UnicastChannel:
         # These nodes, which include this one, run version 0.9 or later. They support *throttles*, by which a slow
         # subscriber makes a publisher slow down to its pace.
         self.supporting_throttles: dict[str, None] = {runtime.node_id: None}
+        # These nodes, which include this one, run version 0.10 or later, and obey a subscriber's ``overflow=``.
+        self.supporting_choices: dict[str, None] = {runtime.node_id: None}
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
@@ -68,21 +71,23 @@ class UnicastChannel:
         """Register the handler of a header type. It is called with the sending node, the header and the body."""
         self._receivers[kind] = receive
 
-    def set_peer(self, node_id: str, limit_bytes: int, *, takes_repairs: bool, supports_throttles: bool) -> None:
-        self.limits[node_id] = limit_bytes
-        if takes_repairs:
-            self.taking_repairs[node_id] = None
-        else:
-            self.taking_repairs.pop(node_id, None)
-        if supports_throttles:
-            self.supporting_throttles[node_id] = None
-        else:
-            self.supporting_throttles.pop(node_id, None)
+    def set_peer(self, record: NodeRecord, limit_bytes: int) -> None:
+        self.limits[record.node_id] = limit_bytes
+        for nodes, is_supported in (
+            (self.taking_repairs, record.supports_unicast_repairs),
+            (self.supporting_throttles, record.supports_throttles),
+            (self.supporting_choices, record.supports_overflow_choices),
+        ):
+            if is_supported:
+                nodes[record.node_id] = None
+            else:
+                nodes.pop(record.node_id, None)
 
     def forget_peer(self, node_id: str) -> None:
         self.limits.pop(node_id, None)
         self.taking_repairs.pop(node_id, None)
         self.supporting_throttles.pop(node_id, None)
+        self.supporting_choices.pop(node_id, None)
         self._drop_body(node_id)
 
     def _drop_body(self, node_id: str) -> None:

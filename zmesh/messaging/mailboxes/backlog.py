@@ -177,6 +177,11 @@ class Backlog:
         self.release(batch, count)
         return messages
 
+    def oldest_of(self, credit_window: CreditWindow) -> Batch | None:
+        """The oldest batch of the lowest priority among those that use this window."""
+        batches = self._queue.lowest_first(newest=False)
+        return next((batch for batch in batches if batch.credit_window is credit_window), None)
+
     def first(self) -> Batch:
         """The next batch, which stays in the backlog."""
         return self._queue.next()

@@ -118,6 +118,8 @@ class Mailbox:
         self.delivered = 0
         # So many messages arrived before the latest handler's batch. A subscriber uses it to see when it passes a gap.
         self.position = 0
+        # This is true while the agent is told of a gap that lies before its waiting messages, instead of after them.
+        self.is_gap_ahead = False
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
         self.load_observer: LoadObserver | None = None  # It is set only while a caller wants or holds a slot.

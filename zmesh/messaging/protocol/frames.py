@@ -543,8 +543,9 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     from_agent: WireAgentId
     payloads: list[bytes]
     keys: list[str] | None = None
-    # This is a class-level default, and is not serialized. The subclass ``EncodedTopicRecordGroup`` makes it a field.
+    # These are class-level defaults, and are not serialized. Subclasses make them fields.
     encoding = Encoding.BYTES
+    is_droppable = False
 
 
 class TracedTopicRecordGroup(TopicRecordGroup):
@@ -569,6 +570,12 @@ class EncodedTopicRecordGroup(RankedTopicRecordGroup):
     """A batch of published messages that says how its payloads are encoded. Older nodes ignore the encoding."""
 
     encoding: Encoding = Encoding.BYTES
+
+
+class DroppableTopicRecordGroup(EncodedTopicRecordGroup):
+    """A batch that says whether it was published with ``wait=False``. Nodes before 0.10 ignore that."""
+
+    is_droppable: bool = False
 
 
 class TopicFrame(msgspec.Struct, array_like=True, gc=False):
@@ -607,7 +614,7 @@ class VersionedTopicFrame(TopicFrameWithOptions):
 
 
 class ReceivedTopicFrame(VersionedTopicFrame):
-    record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+    record_groups: list[DroppableTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 _topic_decoder = LateDecoder(ReceivedTopicFrame)

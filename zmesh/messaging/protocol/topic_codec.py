@@ -16,6 +16,7 @@ slows a publisher down for a slow subscriber (``backpressure``).
 
 from __future__ import annotations
 
+import enum
 from typing import Annotated, Final
 
 import msgspec
@@ -255,6 +256,24 @@ class WaitReport(Struct, array_like=True, frozen=True, tag=18):
     awaited: list[AgentLocation]
 
 
+class WaitingChoice(enum.IntEnum):
+    """How long a publisher waits for a subscriber. A larger value asks for more."""
+
+    UNSUBSCRIBED = 0
+    DROP = 1
+    DEFAULT = 2
+    BLOCK = 3
+
+
+class ChoiceUpdate(Struct, array_like=True, frozen=True, gc=False, tag=19):
+    """Says what an agent has chosen for its subscription to a group or pattern. ``incarnation`` is the sender's."""
+
+    incarnation: _Number
+    group: _Group
+    agent_id: _AgentId
+    choice: WaitingChoice
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
@@ -283,6 +302,7 @@ UnicastMessage = (
     | BusyNotice
     | WaitQuery
     | WaitReport
+    | ChoiceUpdate
 )
 
 _decoder = LateDecoder(UnicastMessage)

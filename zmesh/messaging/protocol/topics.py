@@ -379,6 +379,17 @@ class TopicPublisher:
         if (subscriber := self.subscribers.get(node_id)) is not None:
             subscriber.progress_at = now
 
+    def skip_slowest(self, may_skip: Collection[str]) -> list[str]:
+        """Stop waiting for the subscribers that fill the window, as far as they are in ``may_skip``. Returns them."""
+        skipped = []
+        for node_id in sorted(self.awaited(), key=lambda node_id: self.subscribers[node_id].position):
+            if self.room_bytes > 0 or node_id not in may_skip:
+                break
+            self.subscribers[node_id].lagging = True
+            self.release()
+            skipped.append(node_id)
+        return skipped
+
     # -- subscribing ---------------------------------------------------------------------------------------------------
 
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:

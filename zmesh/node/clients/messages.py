@@ -31,6 +31,8 @@ MIN_VERSION: Final = 3
 NAMED_NODES_VERSION: Final = 7
 # A node of an earlier version ignores ``wait_for_ready``.
 WAIT_FOR_READY_VERSION: Final = 8
+# A node of an earlier version ignores a subscriber's ``overflow``, and a topic's ``wait``.
+OVERFLOW_VERSION: Final = 8
 # The name of the socket in a node's directory.
 SOCKET_NAME: Final = "clients"
 # The limit on the open requests of one connection.

@@ -41,9 +41,9 @@ class Act(enum.StrEnum):
     PUBLISH = "publish to"
     """Publish to a topic."""
     SUBSCRIBE = "subscribe to"
-    """Subscribe to a topic, also as a member of a queue group. This includes ``WATCH``."""
+    """Subscribe to a topic, also in a queue group or with ``Overflow.BLOCK``. This includes ``WATCH``."""
     WATCH = "watch"
-    """Subscribe to a topic, but not as a member of a queue group, which would take events from the other members."""
+    """Subscribe to a topic, but neither in a queue group nor with ``Overflow.BLOCK``, which would affect others."""
     READ = "read"
     """Read keys of the shared state."""
     WRITE = "write"
@@ -62,9 +62,9 @@ NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)
 EVERYTHING: Final = tuple((act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act if act is not Act.WATCH)
 
 
-def subscription_act(queue: str | None) -> Act:
-    """The permission that a subscription needs: in this queue group, or in none."""
-    return Act.SUBSCRIBE if queue else Act.WATCH
+def subscription_act(queue: str | None, *, is_blocking: bool = False) -> Act:
+    """The permission that a subscription needs: in this queue group or in none, and with or without ``BLOCK``."""
+    return Act.SUBSCRIBE if queue or is_blocking else Act.WATCH
 
 
 @exported_from("zmesh.security")

@@ -1,5 +1,7 @@
 """Decides when a publisher waits for its subscribers, and when it continues without them.
 
+- ``choices``: tells publishers what subscribers have chosen with ``overflow=``.
+- ``dropping``: delivers the messages for which nobody waits, and drops those that do not fit.
 - ``position_requests``: how a waiting publisher gets prompt acknowledgements.
 - ``slow_consumers``: keeps one stalled agent from blocking a group.
 - ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.

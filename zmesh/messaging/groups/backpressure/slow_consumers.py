@@ -12,6 +12,8 @@ An agent that does not keep up passes through these stages:
 3. If that also delays other subscribers, the agent is marked as *slow*. Publishers stop waiting for it, and it is
    *skipped*: it misses the messages that do not fit into its buffer.
 4. When it has handled most of its backlog, it is told what it has missed, and the mark is removed.
+
+A subscription with ``Overflow.BLOCK`` never gets beyond stage 2, although the agent's other subscriptions may.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
+from zmesh.base.wildcards import covers
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -146,6 +149,8 @@ class Consumer:
         self._window_bytes = window_bytes
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
+        # The agent has joined these groups or patterns with ``Overflow.BLOCK``.
+        self.blocked_groups: dict[str, None] = {}
         self.held_bytes = 0
         # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is its value at the last
         # periodic check. If the two differ, the agent has made progress.
@@ -181,6 +186,12 @@ class Consumer:
         self.urgent_bytes = 0
         # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
         self.gaps: dict[Origin, tuple[int, int]] = {}
+
+    def blocks(self, group: str | None) -> bool:
+        """Whether the agent must never be skipped on a group, or on any that a pattern matches."""
+        if group is None:
+            return False
+        return group in self.blocked_groups or any(covers(blocked, group) for blocked in self.blocked_groups)
 
     def record_work(self, now: float) -> None:
         """Record that the agent, which had a backlog, has finished a message."""
@@ -281,7 +292,7 @@ class SlowConsumers:
         consumer = self._consumers.get(agent_id)
         if consumer is None:
             consumer = self._consumers[agent_id] = Consumer(agent_id, self._runtime.window_bytes)
-        if not consumer.is_slow:
+        if not consumer.is_slow or consumer.blocks(source.origin.group):
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
         # Once a slow consumer has missed messages, its buffer counts as full until the gaps have been reported.
         if consumer.gaps or consumer.held_bytes >= self._buffer_bytes:
@@ -339,6 +350,14 @@ class SlowConsumers:
         """
         consumer = self._consumers.setdefault(agent_id, Consumer(agent_id, self._runtime.window_bytes))
         consumer.may_stall_publishers = False
+
+    def set_blocking(self, agent_id: int, group: str, *, is_on: bool) -> None:
+        """Record whether an agent subscribes to a group or pattern with ``Overflow.BLOCK``."""
+        if is_on:
+            consumer = self._consumers.setdefault(agent_id, Consumer(agent_id, self._runtime.window_bytes))
+            consumer.blocked_groups[group] = None
+        elif agent_id in self._consumers:
+            self._consumers[agent_id].blocked_groups.pop(group, None)
 
     def get(self, agent_id: int) -> Consumer | None:
         return self._consumers.get(agent_id)
@@ -419,6 +438,7 @@ class SlowConsumers:
         first_source, _ = stalled_sources[0]
         reason = self._explain(consumer, first_source.origin.group, now)
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
+        stalled_sources = [pair for pair in stalled_sources if not consumer.blocks(pair[0].origin.group)]
         if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
             self._mark_as_slow(consumer)
         elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
@@ -430,18 +450,23 @@ class SlowConsumers:
 
     def may_skip(self, consumer: Consumer, source: GroupSource, topic: bytes) -> bool:
         """Whether an agent is marked as slow if it stalls this source."""
+        if consumer.blocks(source.origin.group):
+            return False
         delays_others = source.serves_other_nodes or self._receivers(topic) > 1
         return delays_others or not consumer.may_stall_publishers
 
     def _mark_as_slow(self, consumer: Consumer) -> None:
-        """Mark an agent as a slow consumer, and return all the credit that it holds."""
+        """Mark an agent as a slow consumer, and return the credit that it holds, except where it blocks."""
         credits_held = consumer.credits_held
         consumer.credits_held = {}
         consumer.is_slow = consumer.held_bytes != 0
         consumer.initial_backlog_bytes = consumer.held_bytes
-        for credit in credits_held.values():
-            credit.waive()
-            credit.source = None
+        for source, credit in credits_held.items():
+            if consumer.blocks(source.origin.group):
+                consumer.credits_held[source] = credit
+            else:
+                credit.waive()
+                credit.source = None
 
     def resume_waiting(self, consumer: Consumer) -> None:
         """Stop skipping a slow consumer, because its publishers have agreed to slow down."""
@@ -469,6 +494,10 @@ class SlowConsumers:
 
     def _explain(self, consumer: Consumer, group: str | None, now: float) -> str:
         name = "the broadcast" if group is None else f"group {group!r}"
+        if consumer.blocks(group):
+            return (
+                f"{self.describe(consumer.agent_id)} is stalled, and blocks the publishers of {name} (Overflow.BLOCK)"
+            )
         problem = f"{self.describe(consumer.agent_id)} is a slow consumer of {name}, and may miss messages"
         mailbox = self._mailboxes.get(consumer.agent_id)
         is_typed = mailbox is not None and bool(mailbox.subscriber)

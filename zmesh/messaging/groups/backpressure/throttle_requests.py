@@ -133,6 +133,10 @@ class ThrottleRequests:
                 self._send(agent, allowance_bytes=None)
             elif consumer.worked_at > agent.counts_work_after and agent.targets:
                 self._send(agent, agent.take_allowance())
+            elif consumer.blocked_groups:
+                # An agent with ``Overflow.BLOCK`` gets its throttles even without progress, to limit its backlog.
+                due = (target for target, granted_at in agent.targets.items() if now - granted_at >= BEHIND_S)
+                self._send(agent, allowance_bytes=0, only=[target for target in due if consumer.blocks(target.group)])
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
         """Begin to throttle the publishers that an agent is blocking, or whose messages it is missing."""
@@ -173,11 +177,11 @@ class ThrottleRequests:
             targets.append(_Target(origin.node_id, next(matching, origin.group)))
         return targets
 
-    def _send(self, agent: _AgentThrottles, allowance_bytes: int | None) -> None:
+    def _send(self, agent: _AgentThrottles, allowance_bytes: int | None, only: list[_Target] | None = None) -> None:
         """Send an allowance to each of the agent's publishers. An allowance of None ends the throttles."""
         consumer = agent.consumer
         subscriber = self._consumers.describe(consumer.agent_id)[:MAX_DESCRIPTION_LENGTH]
-        for target in list(agent.targets):
+        for target in list(agent.targets) if only is None else only:
             if target.node_id not in self._unicast.supporting_throttles:
                 del agent.targets[target]
                 continue

@@ -16,6 +16,7 @@ from msgspec import Struct
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, name_error
+from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport, ThrottleGrant, ThrottleRequest
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S
@@ -121,15 +122,22 @@ class Throttles:
         1 window       is not granted, because B leads by more than ``MAX_LEAD_WINDOWS``
         4 windows      is granted
 
-    A throttle that is not granted limits nothing, but is kept, because a later survey may grant it.
+    A throttle that is not granted limits nothing, but is kept, because a later survey may grant it. The
+    throttle of an agent with ``Overflow.BLOCK`` is always granted, and does not expire while its node lives.
     """
 
     def __init__(
-        self, runtime: NodeRuntime, unicast: UnicastChannel, topics: ThrottledTopics, away: Collection[str]
+        self,
+        runtime: NodeRuntime,
+        unicast: UnicastChannel,
+        topics: ThrottledTopics,
+        away: Collection[str],
+        choices: SubscriberChoices,
     ) -> None:
         self._runtime = runtime
         self._unicast = unicast
         self._topics = topics
+        self._choices = choices
         self._away = away  # These peers are dead or have left. The caller keeps the collection up to date.
         self._lifetime_s = runtime.with_min_wait(LAG_LIMIT_S)
         # Publishing calls this class only while this is not empty.
@@ -242,6 +250,7 @@ class Throttles:
         max_backlog = smallest_backlog + MAX_LEAD_WINDOWS * self._runtime.window_bytes
         for (node_id, agent_id), throttle in slow.throttles.items():
             is_granted = are_all_behind and throttle.request.backlog_bytes <= max_backlog
+            is_granted = is_granted or self._choices.is_blocking(node_id, agent_id, group)
             if is_granted == throttle.is_granted:
                 continue
             throttle.is_granted = is_granted
@@ -256,6 +265,13 @@ class Throttles:
         for group, slow in self.groups.items():
             for requester, agent_id in list(slow.throttles):
                 if requester == node_id:
+                    self._end(group, node_id, agent_id)
+
+    def end_blocking(self, node_id: str) -> None:
+        """End a node's throttles that never expire, because the request to end one may have been lost."""
+        for group, slow in self.groups.items():
+            for requester, agent_id in list(slow.throttles):
+                if requester == node_id and self._choices.is_blocking(node_id, agent_id, group):
                     self._end(group, node_id, agent_id)
 
     def tick(self, now: float) -> float:
@@ -279,6 +295,9 @@ class Throttles:
         for (node_id, agent_id), throttle in list(slow.throttles.items()):
             if node_id in self._away and throttle.is_granted:
                 throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
+            elif node_id not in self._away and self._choices.is_blocking(node_id, agent_id, group):
+                throttle.requested_at = now
+                throttle.expires_at = now + self._lifetime_s
             if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
                 self._end(group, node_id, agent_id)
         slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}

@@ -18,13 +18,14 @@ from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.tasks import cancel_and_wait
-from zmesh.errors import PeerLost
+from zmesh.errors import MessageFailed, PeerLost
 from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
 from zmesh.messaging.groups.queues.sender import STALL_CHECK_S, QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
 from zmesh.registry.registry import Registry
@@ -86,8 +87,10 @@ class DeferredMessages:
 
     def must_defer(self, mailbox: Mailbox, message: QueuedMessage) -> bool:
         """Whether a handler's message is for the handler's own queue group, and cannot be sent at once."""
-        if message.queue not in self.queues_joined_by(mailbox):
-            return False
+        return message.queue in self.queues_joined_by(mailbox) and self.would_wait(message)
+
+    def would_wait(self, message: QueuedMessage) -> bool:
+        """Whether a message has a receiver, but cannot be sent at once."""
         if self.are_ahead_of(message):
             return True
         # A large message may have to wait even if its member has room now.
@@ -111,6 +114,20 @@ class DeferredMessages:
             partial(self._members_of, message.queue),
         )
         self._append_deferred(message)
+
+    def defer_or_drop(self, message: QueuedMessage) -> None:
+        """Keep a message that was published with ``wait=False``, or drop it if a window of them is kept already."""
+        deferred = self._deferred.get((message.queue, message.options.priority))
+        held_bytes = 0 if deferred is None else deferred.size + len(deferred.messages) * MESSAGE_OVERHEAD_BYTES
+        if held_bytes < self._runtime.window_bytes:
+            self._append_deferred(message)
+            return
+        topic, name = message.queue
+        text = f"the queue group {name!r} of {topic!r} was full, and the message was published with wait=False"
+        self._runtime.losses.record(LossCause.OVERFLOW, "", 0, detail=text, from_agent=message.from_agent, warns=False)
+        # The message has no slot, but ``end`` frees one.
+        self._sender.slots.take()
+        self._sender.end(message, MessageFailed("", LossCause.OVERFLOW, text))
 
     def _members_of(self, queue: tuple[str, str]) -> list[AgentLocation]:
         return [AgentLocation(node_id, agent_id) for agent_id, node_id, _ in self._registry.members(queue)]

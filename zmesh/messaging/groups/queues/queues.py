@@ -19,6 +19,7 @@ from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OWNER
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions
@@ -82,10 +83,7 @@ class Queues:
         handler_mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
-            # A handler that publishes to its own queue group must not wait for room there, because room may appear only
-            # when that handler returns.
-            if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
-                await self.deferred.defer_until_room(handler_mailbox, message)
+            if (options.is_droppable or handler_mailbox is not None) and await self._defer(handler_mailbox, message):
                 queued.append(message)
                 continue
 
@@ -114,7 +112,7 @@ class Queues:
 
             if is_sent:
                 queued.append(message)
-                is_plain = not (key or trace) and options.priority is MessagePriority.NORMAL
+                is_plain = not (key or trace or options.is_droppable) and options.priority is MessagePriority.NORMAL
                 is_plain_to_only_queue = is_plain and self.of(group) == [queue]
                 if is_plain_to_only_queue and not self.deferred.are_ahead_of(message):
                     # Let similar messages take the fast path, ``QueueSender.publish_at_once``, which appends their
@@ -130,6 +128,18 @@ class Queues:
                 # There is no receiver, because the publisher is the queue group's only member.
                 self.sender.end(message)
         return queued
+
+    async def _defer(self, handler_mailbox: Mailbox | None, message: QueuedMessage) -> bool:
+        """Defer a message if its publisher must not wait for room, and there is none. Returns whether it has."""
+        if message.options.is_droppable and self.deferred.would_wait(message):
+            self.deferred.defer_or_drop(message)
+            return True
+        # A handler that publishes to its own queue group must not wait for room there, because room may appear only
+        # when that handler returns.
+        if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
+            await self.deferred.defer_until_room(handler_mailbox, message)
+            return True
+        return False
 
     def unconfirmed(self) -> Counter[str]:
         """Count, for each peer, the messages that it has not acknowledged, or that are deferred for its members."""
