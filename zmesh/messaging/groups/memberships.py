@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from zmesh.base.model import MissedMessages, Overflow
 from zmesh.base.records import MAX_QUEUES
-from zmesh.base.wildcards import mqtt_hint
+from zmesh.base.wildcards import mqtt_hint, overlaps
 from zmesh.errors import UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
@@ -143,6 +143,15 @@ class Memberships:
         yield from ((group, agent_id, "observer", "") for group, agent_id in self.observers.members.all())
         for agent_id, queues in self._in_queues.items():
             yield from ((group, agent_id, "queue", queue) for group, queue in queues.items())
+
+    def queue_members(self, group: str, *, is_own: bool) -> list[int]:
+        """Return the local members of the queue groups of a group or pattern. See ``LocalMembers.listeners``."""
+        senders = self._publisher.publishing_agents(group) if is_own else []
+        return [
+            agent_id
+            for agent_id, queues in self._in_queues.items()
+            if agent_id not in senders and any(overlaps(joined, group) for joined in queues)
+        ]
 
     def is_member(self, agent_id: int, group: str) -> bool:
         """Whether a local agent has joined a group, by its name or by a pattern. Queue groups do not count."""

@@ -41,6 +41,7 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
+from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.groups.retention import NEARLY_FULL, report_retained_topics
 from zmesh.messaging.groups.topics import PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
@@ -114,6 +115,7 @@ class Publisher:
         members: LocalMembers,
         unicast: UnicastChannel,
         trees: BroadcastTrees,
+        queues: Queues,
         away: Collection[str],
         record: PublishedRecord,
     ) -> None:
@@ -125,6 +127,7 @@ class Publisher:
         self._large = LargeMessages(runtime, links, unicast, away)
         # In a large mesh, other nodes forward the broadcasts along spanning trees.
         self._trees = trees
+        self._queues = queues
         self._publish_socket = runtime.transports.new_publish_socket(self)
         # Subscribers with ``newest=True`` fetch from buffers, in which a new message replaces an older one.
         self.conflating_publisher = conflating_publisher = ConflatingPublisher(
@@ -646,7 +649,13 @@ class Publisher:
         else:
             topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
             peers = [node_id for topic in topics for node_id in topic.machine.active()]
+            for name in filter(None, (topic.origin.group for topic in topics)):
+                peers += [node_id for node_id in self._queues.member_nodes(name) if node_id not in self._away]
         return list(dict.fromkeys([self._runtime.node_id, *peers]))
+
+    def publishing_agents(self, group: str) -> list[int]:
+        """Return the agents of this node that have recently published to a group or pattern."""
+        return [agent_id for topic in self._matching(group) for agent_id in topic.meter.agents]
 
     def update_room(self, group: str | None) -> None:
         for topic in self._matching(group):

@@ -119,6 +119,23 @@ async def test_a_throttled_publisher_keeps_moving_and_regains_its_speed(mesh):
     await mesh.until(lambda: len(reader.got) == 600, 2)
 
 
+@pytest.mark.parametrize("places", ["ab", "aa"])
+@pytest.mark.parametrize(
+    ("seconds", "pause_s", "count"), [(1, 0.1, 68), (3, 0.5, 74), (0.5, 0.3, 150), (0.1, 0.02, 76)]
+)
+@directed
+async def test_a_backlog_below_a_window_delays_nobody(mesh, places, seconds, pause_s, count):
+    a, b = await nodes(mesh, places, 4 * WINDOW)
+    reader = await Reader(seconds).as_function(b)
+    writer = Writer(a, count, pause_s=pause_s)
+    await writer.done
+    assert 3.6 * WINDOW < (writer.sent - len(reader.got)) * ROW_BYTES < 4 * WINDOW
+    assert writer.longest_s < 0.1
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(count))
+
+
 @directed
 async def test_a_throttled_publisher_that_pauses_may_burst_only_one_window(mesh):
     window_rows = WINDOW // ROW_BYTES
@@ -128,10 +145,9 @@ async def test_a_throttled_publisher_that_pauses_may_burst_only_one_window(mesh)
     writer = Writer(a, 10 * window_rows, topics=40, pause_s=0.02)
     await writer.done
     await mesh.until(lambda: writer.sent - len(reader.got) <= 3 * window_rows, 100)
-    burst = Writer(a, topics=4, pause_s=0.001)
+    burst = Writer(a, topics=40, pause_s=0.001)
     await asyncio.sleep(SLOW_S / 2)
-    # Each topic may exceed the room by one row.
-    assert window_rows <= burst.sent <= window_rows + 4
+    assert window_rows <= burst.sent <= window_rows + 1
     reader.seconds = 0
     await burst.done
 
@@ -257,6 +273,40 @@ async def test_a_faster_subscriber_that_joins_later_is_not_held_back(mesh):
     await asyncio.sleep(10)
     await Reader(0).as_agent(c)
     await asyncio.wait_for(writer.done, 7)
+
+
+@pytest.mark.parametrize(("places", "seconds", "concurrency"), [("abc", 2, 50), ("abb", 0.04, 1), ("aba", 0, 1)])
+@directed
+async def test_a_queue_group_that_keeps_up_is_not_held_back(mesh, places, seconds, concurrency):
+    a, b, c = await nodes(mesh, places, 16 * WINDOW)
+    await Reader().as_function(b)
+    shipper = Reader(seconds)
+    agent = await c.agent(handler=lambda message: shipper.read(message.payload), concurrency=concurrency)
+    await c.call(agent.join_group, "rows.*", queue="shipping")
+    Writer(a, 600, pause_s=0.05)
+    await mesh.until(lambda: len(shipper.got) == 600, 45)
+
+
+@pytest.mark.parametrize("places", ["abc", "aba"])
+@directed
+async def test_a_queue_group_that_is_behind_does_not_count_as_faster(mesh, places):
+    a, b, c = await nodes(mesh, places, 4 * WINDOW)
+    readers = [await Reader().as_function(b), await Reader(0.45).as_function(c, "shipping")]
+    Writer(a, 300)
+    await finished(*readers)
+    assert [reader.got for reader in readers] == 2 * [list(range(300))]
+
+
+@directed
+async def test_a_publisher_that_is_its_own_queue_group_does_not_count_as_faster(mesh):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_agent(b)
+    agent = await a.agent(handler=lambda message: None)
+    await a.call(agent.join_group, "rows.*", queue="shipping")
+    for number in ALL_ROWS:
+        await a.call(agent.publish, "rows.0", row(number))
+    await finished(reader)
+    assert reader.got == ALL_ROWS
 
 
 @directed

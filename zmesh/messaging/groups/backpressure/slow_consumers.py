@@ -117,23 +117,26 @@ class ConsumerCredit(Struct, eq=False):
 
 
 class _BacklogTimer:
-    """Estimates how long messages wait: takes the backlog as a sample, times it, and then takes the next sample."""
+    """Estimates how long messages wait: takes the backlog as a sample, times it, and then takes the next sample.
+
+    The caller may count in bytes or in messages.
+    """
 
     def __init__(self) -> None:
         self._delay_s = 0.0
         self._sample_began_at = 0.0
-        # The sample is handled once the agent's ``released_bytes`` reach this value.
-        self._sample_end_bytes = 0
+        # The sample is handled once the agent has handled this much in all.
+        self._sample_end = 0
 
-    def measure_delay_s(self, now: float, released_bytes: int, held_bytes: int) -> float:
+    def measure_delay_s(self, now: float, handled: int, backlog: int) -> float:
         sample_age_s = now - self._sample_began_at
-        if released_bytes < self._sample_end_bytes:
+        if handled < self._sample_end:
             # The age of an unfinished sample is a lower bound, and that of a finished one is an upper bound.
             self._delay_s = max(self._delay_s, sample_age_s)
         else:
-            self._delay_s = min(self._delay_s, sample_age_s) if held_bytes else 0.0
+            self._delay_s = min(self._delay_s, sample_age_s) if backlog else 0.0
             self._sample_began_at = now
-            self._sample_end_bytes = released_bytes + held_bytes
+            self._sample_end = handled + backlog
         return self._delay_s
 
 
@@ -271,6 +274,8 @@ class SlowConsumers:
         self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
         self._buffer_bytes = ROOM_WINDOWS * runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
+        # The messages of queue groups use no credit of a topic, so their members' mailboxes are timed instead.
+        self._mailbox_timers: dict[int, _BacklogTimer] = {}
         # This ordered set has the consumers that are holding unhandled messages, or were at the last check.
         self.holding: dict[Consumer, None] = {}
         self._check_at = 0.0
@@ -375,6 +380,12 @@ class SlowConsumers:
         if consumer is not None and consumer in self.holding:
             consumer.record_work(self._runtime.clock())
 
+    def measure_mailbox_delay_s(self, mailbox: Mailbox) -> float:
+        """Estimate how long messages wait in a mailbox. The estimate needs a call about twice per second."""
+        timer = self._mailbox_timers.setdefault(mailbox.agent_id, _BacklogTimer())
+        waiting = mailbox.backlog.queued
+        return timer.measure_delay_s(self._runtime.clock(), mailbox.delivered - waiting, waiting)
+
     def describe(self, agent_id: int) -> str:
         """Name an agent for a warning, by its function or loop if it is the subscriber of a typed topic."""
         mailbox = self._mailboxes.get(agent_id)
@@ -392,6 +403,7 @@ class SlowConsumers:
 
     def forget(self, agent_id: int) -> None:
         """Forget an agent that was closed."""
+        self._mailbox_timers.pop(agent_id, None)
         consumer = self._consumers.pop(agent_id, None)
         if consumer is not None:
             self.holding.pop(consumer, None)

@@ -25,7 +25,9 @@ from msgspec import Struct
 
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
+from zmesh.messaging.groups.backpressure.throttles import KEEPS_UP
 from zmesh.messaging.groups.local_members import LocalMembers, group_of
+from zmesh.messaging.groups.memberships import Memberships
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin
@@ -48,6 +50,8 @@ ALLOWANCE_SHARE: Final = 0.5
 MIN_SLOW_MEASUREMENTS: Final = 2
 # Periodic checks notice an agent's work, so ``Consumer.worked_at`` may be this much later than the work itself.
 WORK_NOTICED_WITHIN_S: Final = 2 * CHECK_INTERVAL_S
+# A subscriber *keeps up* while its messages wait less than this long for a handler.
+KEEPS_UP_DELAY_S: Final = BEHIND_S / 2
 
 
 class _Target(Struct, frozen=True):
@@ -106,12 +110,14 @@ class ThrottleRequests:
         runtime: NodeRuntime,
         mailboxes: Mailboxes,
         members: LocalMembers,
+        memberships: Memberships,
         unicast: UnicastChannel,
         away: Collection[str],
     ) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._members = members
+        self._memberships = memberships
         self._consumers = members.slow_consumers
         self._unicast = unicast
         # These peers are dead or have left.
@@ -210,9 +216,20 @@ class ThrottleRequests:
             self._consumers.resume_waiting(consumer)
 
     def _answer_query(self, node_id: str, query: BacklogQuery, _body: bytes | None) -> None:
-        agents = self._members.listeners(query.group, is_own=node_id == self._runtime.node_id)
+        is_own = node_id == self._runtime.node_id
+        agents = self._members.listeners(query.group, is_own=is_own)
         backlogs = [size for size in map(self._backlog_of, agents) if size is not None]
+        if query.group is not None:
+            queue_members = self._memberships.queue_members(query.group, is_own=is_own)
+            backlogs += [KEEPS_UP for agent_id in queue_members if self._keeps_up_with_queue(agent_id)]
         self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None)))
+
+    def _keeps_up_with_queue(self, agent_id: int) -> bool:
+        """Whether a member of a queue group keeps up. Its backlog is no measure, because its mailbox limits that."""
+        mailbox = self._mailboxes.get(agent_id)
+        if mailbox is None or mailbox.drops:
+            return False
+        return self._consumers.measure_mailbox_delay_s(mailbox) < KEEPS_UP_DELAY_S
 
     def _backlog_of(self, agent_id: int) -> int | None:
         """Return an agent's backlog in bytes, by which a publisher compares the speed of its subscribers.
@@ -225,7 +242,7 @@ class ThrottleRequests:
         consumer = self._consumers.get(agent_id)
         if consumer is None or not consumer.held_bytes:
             return 0
-        is_behind = bool(mailbox.backlog) and consumer.delay_s >= BEHIND_S / 2
+        is_behind = bool(mailbox.backlog) and consumer.delay_s >= KEEPS_UP_DELAY_S
         if not is_behind and agent_id not in self._throttling_agents:
             return 0
         if self._runtime.clock() - consumer.worked_at > LAG_LIMIT_S:

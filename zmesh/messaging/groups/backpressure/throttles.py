@@ -59,6 +59,13 @@ class _Throttle(Struct):
     room_bytes: int = 0
     is_granted: bool = False
 
+    def renew_room(self, allowance_bytes: int, window_bytes: int) -> None:
+        """Add the allowance of the latest request. Whatever that is, the backlog may grow to a whole window."""
+        room_bytes = self.room_bytes + allowance_bytes if self.is_granted else 0
+        if self.request.backlog_bytes < window_bytes:
+            room_bytes = max(room_bytes, window_bytes - self.request.backlog_bytes)
+        self.room_bytes = min(room_bytes, window_bytes)
+
 
 class BacklogSurvey:
     """What the publisher knows about the fastest subscriber on each node that receives a group."""
@@ -110,7 +117,8 @@ class Throttles:
 
     A subscriber acknowledges messages a window at a time, so one that needs more than ``LAG_LIMIT_S`` for a window
     looks like one that has stopped. Its node therefore requests a *throttle*: whenever the subscriber has made
-    progress, the publisher may send a few more bytes. The throttle expires if the progress stops.
+    progress, the publisher may send a few more bytes. The throttle delays nothing while the backlog is below a window,
+    and expires if the progress stops.
 
     A throttle is granted only while it holds back no faster subscriber. To find those, the publisher *surveys* the
     backlogs on the receiving nodes.
@@ -162,7 +170,11 @@ class Throttles:
         """Count a published frame against the granted throttles."""
         for _, throttle in self._throttles_of(group):
             if throttle.is_granted:
+                had_room = throttle.room_bytes > 0
                 throttle.room_bytes -= size
+                if had_room and throttle.room_bytes <= 0:
+                    # All topics of a pattern share the room, and each has taken its budget from what there was.
+                    self._topics.update_room(throttle.request.group)
 
     def refused_subscriber(self, node_id: str, group: str | None) -> str | None:
         """Return the description of a node's subscriber that gets no throttle, because there is a faster one."""
@@ -198,8 +210,8 @@ class Throttles:
         throttle.request = request
         throttle.requested_at = self._runtime.clock()
         throttle.expires_at = throttle.requested_at + self._lifetime_s
+        throttle.renew_room(request.allowance_bytes, self._runtime.window_bytes)
         if throttle.is_granted:
-            throttle.room_bytes = min(throttle.room_bytes + request.allowance_bytes, self._runtime.window_bytes)
             self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
             self._topics.update_room(group)
         else:

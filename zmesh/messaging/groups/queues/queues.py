@@ -61,6 +61,10 @@ class Queues:
         members = self._registry.table.index.all_members(queue)
         return any(self._registry.is_there(agent_id, node_id, incarnation) for agent_id in members)
 
+    def member_nodes(self, group: str) -> list[str]:
+        """Return the node of each available member of a topic's queue groups."""
+        return [node_id for queue in self.of(group) for _, node_id, _ in self._registry.members(queue)]
+
     def record_version(self, node_id: str) -> int:
         """Return the version of a listed node's record."""
         return self._registry.table.nodes[node_id].record.version
