@@ -97,6 +97,21 @@ def test_many_topics_share_requests_and_keep_their_order(api, gate, reader):
 
 
 @attached
+def test_topic_that_does_not_wait_shares_no_burst_with_one_that_does(api, reader):
+    blocked = api.topic("rows", bytes, batch=True)
+    alarms = api.topic("alarms", int, batch=True, wait=False)
+    rows = reader.topic("rows", bytes).subscribe(queue="savers")
+    with rows, reader.topic("alarms", int).subscribe() as events:
+        # These are more events than the member's mailbox takes.
+        for _ in range(1500):
+            blocked.publish(b"")
+        for number in range(3):
+            alarms.publish(number)
+        alarms.flush()
+        assert values(events, 3) == [0, 1, 2]
+
+
+@attached
 @pytest.mark.parametrize("version", [6, 7])
 def test_refused_topic_raises_its_own_error_and_loses_no_other_event(api, node, gate, monkeypatch, caplog, version):
     monkeypatch.setattr("zmesh.node.clients.server.VERSION", version)

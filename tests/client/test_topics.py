@@ -190,6 +190,42 @@ def test_newest_event_is_chosen_when_the_subscriber_asks(api):
             assert values(newest, 1) == [last]
 
 
+@with_own_nodes
+def test_subscriber_that_drops_the_oldest_events_ends_on_the_last(api):
+    topic = api.topic("frames", bytes)
+    with topic.subscribe(overflow=zmesh.Overflow.DROP_OLDEST) as events:
+        for number in range(24):
+            topic.publish(bytes([number]) * 1_000_000)
+        topic.flush()
+        got = []
+        while 23 not in got:
+            got.append(events.receive(PATIENCE_S).value[0])
+        assert got == sorted(got)
+        assert 0 < events.missed == 24 - len(got)
+
+
+@with_own_nodes
+def test_topic_that_does_not_wait_wins_over_a_subscriber_that_blocks(api):
+    topic = api.topic("frames", bytes, wait=False)
+    with topic.subscribe(overflow=zmesh.Overflow.BLOCK) as events:
+        for number in range(24):
+            topic.publish(bytes([number]) * 1_000_000)
+        topic.flush()
+        assert [value[0] for value in values(events, 8)] == list(range(8))
+
+
+@attached
+def test_older_node_refuses_the_options_that_it_would_ignore(api, monkeypatch):
+    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
+    remedy = "frames: .* restart the node with the new version"
+    with pytest.raises(zmesh.ConfigurationError, match=remedy):
+        api.topic("frames", wait=False).publish(1)
+    blocking = {"overflow": zmesh.Overflow.BLOCK}
+    with pytest.raises(zmesh.ConfigurationError, match=remedy), api.topic("frames").subscribe(**blocking):
+        pass
+    api.topic("frames").publish(1)
+
+
 def test_waiting_events_of_a_closed_queue_member_go_to_another(api):
     topic = api.topic("orders", int)
     with topic.subscribe(queue="packers") as staying:

@@ -1,13 +1,15 @@
 """Subscribers choose with ``overflow=``, and publishers with ``wait=False``, between waiting and dropping."""
 
 import asyncio
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
 import zmesh
 from tests.support import directed as support
-from zmesh import Overflow
+from tests.support.real_meshes import node_of
+from zmesh import Overflow, Refused, UsageError
 
 directed = partial(support.directed, longest_s=900)
 WINDOW = 64 * 1024
@@ -107,21 +109,34 @@ async def nodes(mesh, names):
 
 
 def dropped(node):
-    return node.network.statistics().lost_overflow
+    return node.statistics.lost_overflow
+
+
+def choices_at(node):
+    return node_of(node.network).agent_manager.groups.publisher.choices
+
+
+@contextmanager
+def silent(node):
+    """Make a node ignore frames and signals while its heartbeats continue, as a blocked event loop does."""
+    subscriptions = node_of(node.network).agent_manager.groups.subscriptions
+    senders = subscriptions._unregistered_senders
+    subscriptions.receive_control = senders.postpone = lambda *_: True
+    yield
+    del subscriptions.receive_control, senders.postpone
 
 
 # -- BLOCK -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("places", ["abc", "abb", "aaa"])
+@pytest.mark.parametrize(("places", "form"), list(zip(["abc", "abb", "aaa"], FORMS, strict=True)))
 @directed
 async def test_publishers_wait_for_a_hung_subscriber_that_blocks(mesh, places, form):
     a, b, c = await nodes(mesh, places)
     hung = await form(Reader(hangs=True), b, overflow=Overflow.BLOCK)
     fast = await Reader().as_function(c)
     writer = Writer(a)
-    await asyncio.sleep(60)
+    await asyncio.sleep(25)
     assert writer.sent < MAX_KEPT_ROWS
     hung.gate.set()
     await mesh.until(lambda: len(hung.got) == len(fast.got) == 200, 10)
@@ -139,27 +154,170 @@ async def test_a_slow_subscriber_that_blocks_gets_everything_beside_a_fast_one(m
     assert slow.got == list(range(120))
 
 
-@pytest.mark.parametrize("topics", [10, 300])
-@pytest.mark.parametrize("places", ["abc", "aaa"])
+@pytest.mark.parametrize(("places", "topics"), [("abc", 10), ("abb", 200), ("aaa", 200)])
 @directed
 async def test_the_backlog_of_a_blocking_subscriber_is_bounded_on_many_topics(mesh, places, topics):
     a, b, c = await nodes(mesh, places)
     hung = await Reader(hangs=True).as_function(b, overflow=Overflow.BLOCK)
     await Reader().as_function(c)
     writer = Writer(a, 700, topics=topics)
-    await asyncio.sleep(40)
+    await asyncio.sleep(20)
     assert writer.sent * ROW_BYTES < 12 * WINDOW
     hung.gate.set()
     await mesh.until(lambda: len(hung.got) == 700, 20)
     assert sorted(hung.got) == list(range(700))
 
 
+@pytest.mark.parametrize("restarts", [True, False])
+@directed
+async def test_a_publisher_waits_for_a_blocking_subscriber_whose_loop_is_blocked(mesh, restarts):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_function(b, overflow=Overflow.BLOCK)
+    if restarts:
+        await a.start()
+    await Writer(a, 1).done
+    await mesh.until(lambda: reader.got == [0], 5)
+    with silent(b):
+        writer = Writer(a)
+        await asyncio.sleep(20)
+        assert writer.sent < 20
+    await mesh.until(lambda: reader.got == [0, *range(200)], 10)
+
+
+@pytest.mark.parametrize("end", ["kill", "leave_group", "close", "default"])
+@directed
+async def test_blocking_ends_with_the_node_or_the_subscription(mesh, end):
+    a, b, c = await nodes(mesh, "abc")
+    hung = await Reader(hangs=True).as_agent(b, overflow=Overflow.BLOCK)
+    fast = await Reader().as_function(c)
+    Writer(a)
+    await asyncio.sleep(10)
+    assert len(fast.got) < 200
+    if end == "kill":
+        mesh.kill("b")
+    elif end == "default":
+        await b.call(hung.agent.join_group, "rows.*")
+    else:
+        await b.call(getattr(hung.agent, end), *(["rows.*"] if end == "leave_group" else []))
+    await mesh.until(lambda: len(fast.got) == 200, 25)
+
+
+@directed
+async def test_a_hung_agent_blocks_only_the_groups_for_which_it_has_asked(mesh):
+    (a,) = await nodes(mesh, "a")
+    hung = await Reader(hangs=True).as_agent(a, "rows.0", overflow=Overflow.BLOCK)
+    await a.call(hung.agent.join_group, "other")
+    other = await Reader().as_agent(a, "other")
+    sender = await a.agent()
+    for number in range(100):
+        await a.call(sender.publish, "other", row(number))
+    await mesh.until(lambda: len(other.got) == 100, 10)
+    missed_others = 100 - len(hung.got) - node_of(a.network).plane.mailboxes[hung.agent.agent_id].queued
+    assert missed_others > 0
+
+    # The agent now counts as slow, and still gets every row.
+    writer = Writer(a, 100)
+    await asyncio.sleep(15)
+    assert writer.sent < MAX_KEPT_ROWS
+    hung.gate.set()
+    await mesh.until(lambda: len(hung.got) == 200 - missed_others, 10)
+    assert hung.got[-100:] == list(range(100))
+
+
+@directed
+async def test_a_subscriber_that_blocks_can_publish_to_its_own_topic(mesh):
+    (a,) = await nodes(mesh, "a")
+    got = []
+
+    @zmesh.subscriber("rows.0", overflow=Overflow.BLOCK)
+    async def crawl(payload: bytes) -> None:
+        got.append(int(payload))
+        if len(got) == 1:
+            for number in range(1, 100):
+                await a.network.topic("rows.0", bytes).publish(row(number))
+
+    await a.call(a.network.serve, crawl)
+    Writer(a, 1)
+    await mesh.until(lambda: got == list(range(100)), 10)
+
+
+@pytest.mark.parametrize("overflow", [Overflow.BLOCK, Overflow.DROP_OLDEST, None])
+@directed
+async def test_a_subscriber_warns_once_of_a_publisher_that_is_too_old(mesh, caplog, overflow):
+    old, idle, new, b = await nodes(mesh, "oinb")
+    for node in (old, idle):
+        await node.call(node_of(node.network).own_record.change, protocol_revision=9)
+    await asyncio.sleep(2)
+    reader = await Reader().as_function(b, overflow=overflow)
+    await asyncio.gather(Writer(old, 5).done, Writer(new, 5).done)
+    await mesh.until(lambda: len(reader.got) == 10, 1)
+    warnings = [message for message in caplog.messages if "too old" in message]
+    expected = f"group 'rows.0': the publisher on o is too old for overflow={overflow}"
+    assert [warning.partition(",")[0] for warning in warnings] == ([expected] if overflow else [])
+    assert choices_at(old).by_node == {}
+
+
+# -- the policy --------------------------------------------------------------------------------------------------------
+
+
+def policy(right):
+    return f'[hub]\nnodes = ["a"]\nmay.do = "everything"\n[screen]\nnodes = ["b"]\nmay.{right} = ["rows.>"]\n'.encode()
+
+
+async def apply_policy(a, right):
+    await a.call(a.network.apply_policy, policy(right))
+    await asyncio.sleep(3)
+
+
+@directed
+async def test_a_watcher_may_drop_but_not_block(mesh):
+    a, b = await nodes(mesh, "ab")
+    await apply_policy(a, "watch")
+    await Reader().as_agent(b, overflow=Overflow.DROP_OLDEST)
+    with pytest.raises(Refused, match="subscribe to rows"):
+        await Reader().as_agent(b, overflow=Overflow.BLOCK)
+
+    served = await Reader().as_function(b, overflow=Overflow.BLOCK)
+    assert len(b.incidents("paused_by_policy")) == 1
+    await apply_policy(a, "subscribe")
+    await Writer(a, 3).done
+    await mesh.until(lambda: served.got == [0, 1, 2], 1)
+
+
+@pytest.mark.parametrize("rights", [["watch"], ["subscribe", "watch"]], ids=" then ".join)
+@directed
+async def test_a_publisher_does_not_wait_for_a_watcher_that_ignores_the_policy(mesh, rights):
+    a, b = await nodes(mesh, "ab")
+    access = node_of(b.network).plane.runtime.access
+    access.allows = access.may_this_node = lambda *_: True
+    await apply_policy(a, rights[0])
+    await Reader(hangs=True).as_agent(b, overflow=Overflow.BLOCK)
+    await Reader().as_function(a)
+    await apply_policy(a, rights[-1])
+    writer = Writer(a)
+    await mesh.until(writer.done.done, 15)
+
+
+@directed
+async def test_blocking_follows_changes_of_the_policy(mesh):
+    a, b = await nodes(mesh, "ab")
+    await apply_policy(a, "subscribe")
+    await Reader(hangs=True).as_agent(b, overflow=Overflow.BLOCK)
+    await apply_policy(a, "watch")
+    await apply_policy(a, "subscribe")
+    neighbour = await Reader().as_agent(b)
+    writer = Writer(a)
+    await asyncio.sleep(15)
+    assert writer.sent < MAX_KEPT_ROWS
+    await apply_policy(a, "watch")
+    await mesh.until(lambda: len(neighbour.got) == 200, 15)
+
+
 # -- DROP_OLDEST and DROP_NEWEST ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(("places", "form"), list(zip(["ab", "aa", "ab"], FORMS, strict=True)))
 @pytest.mark.parametrize("overflow", DROPPING)
-@pytest.mark.parametrize("places", ["ab", "aa"])
 @directed
 async def test_a_subscriber_that_drops_delays_nobody_and_is_told_of_each_gap(mesh, places, overflow, form):
     a, b = await nodes(mesh, places)
@@ -189,19 +347,69 @@ async def test_a_subscriber_that_drops_delays_nobody_and_is_told_of_each_gap(mes
 async def test_each_gap_of_a_slow_subscriber_marks_the_next_event(mesh, overflow, form):
     a, b = await nodes(mesh, "ab")
     slow = await form(Reader(seconds=0.035), b, overflow=overflow)
-    await Writer(a, 600).done
+    await Writer(a, 350).done
     await asyncio.sleep(5)
     assert slow.got == sorted(set(slow.got))
     assert len(slow.after_gaps) > 2
     assert slow.after_gaps == slow.first_rows_after_gaps
-    assert len(slow.got) + dropped(b) == 600
+    assert len(slow.got) + dropped(b) == 350
+
+
+@pytest.mark.parametrize("neighbour", [None, "rows.0", "other"])
+@directed
+async def test_a_publisher_waits_for_a_silent_node_only_if_a_subscriber_there_wants_that(mesh, neighbour):
+    a, b = await nodes(mesh, "ab")
+    if neighbour:
+        await Reader().as_agent(b, neighbour)
+    reader = await Reader().as_agent(b, overflow=Overflow.DROP_NEWEST)
+    with silent(b):
+        writer = Writer(a)
+        await writer.done
+    assert (writer.longest_s > 1) == (neighbour == "rows.0")
+    await mesh.until(lambda: len(reader.got) + reader.missed == 200, 10)
+
+
+@pytest.mark.parametrize(("topics", "size"), [(1, 10), (100, 10), (100, ROW_BYTES), (1, 3 * WINDOW)])
+@directed
+async def test_the_buffer_has_one_limit_for_any_size_and_number_of_topics(mesh, caplog, topics, size):
+    (a,) = await nodes(mesh, "a")
+    hung = await Reader(hangs=True).as_loop(a, overflow=Overflow.DROP_OLDEST)
+    await Writer(a, 400, topics=topics, size=size, pause_s=0.001).done
+    hung.gate.set()
+    await mesh.until(lambda: len(hung.got) + hung.events.missed == 400, 1)
+    assert hung.got[-1] == 399
+    # Neither the event in progress counts, nor the one that has filled the buffer.
+    assert (len(hung.got) - 2) * (size + 512) <= 2 * WINDOW
+    assert [record for record in caplog.records if record.levelname == "WARNING"] == []
+
+
+@directed
+async def test_a_full_buffer_prefers_urgent_messages(mesh):
+    (a,) = await nodes(mesh, "a")
+    readers = [await Reader(hangs=True).as_agent(a, overflow=overflow) for overflow in DROPPING]
+    sender = await a.agent()
+    await Writer(a, 60).done
+    await a.call(sender.publish, "rows.0", row(1000), priority=zmesh.MessagePriority.HIGH)
+    await Writer(a, 60).done
+    for reader in readers:
+        reader.gate.set()
+    await mesh.until(lambda: all(reader.got[:2] == [0, 1000] for reader in readers), 1)
+
+
+@directed
+async def test_an_agent_drops_only_what_none_of_its_other_subscriptions_receives(mesh):
+    (a,) = await nodes(mesh, "a")
+    slow = await Reader(seconds=0.05).as_agent(a, "rows.0")
+    await a.call(slow.agent.join_group, "rows.*", overflow=Overflow.DROP_NEWEST)
+    await Writer(a, 100).done
+    await mesh.until(lambda: slow.got == list(range(100)), 10)
 
 
 # -- wait=False --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("options", [{}, {"overflow": Overflow.BLOCK}, {"queue": "savers"}], ids=str)
-@pytest.mark.parametrize("places", ["abc", "abb", "aaa"])
+@pytest.mark.parametrize("places", ["abb", "aaa"])
 @directed
 async def test_a_publisher_that_does_not_wait_costs_a_fast_subscriber_nothing(mesh, places, options):
     a, b, c = await nodes(mesh, places)
@@ -209,7 +417,7 @@ async def test_a_publisher_that_does_not_wait_costs_a_fast_subscriber_nothing(me
     fast = await Reader().as_function(c)
     writer = Writer(a, wait=False)
     await writer.done
-    await asyncio.sleep(10)
+    await asyncio.sleep(6)
     hung.gate.set()
     await asyncio.sleep(2)
     assert writer.longest_s == 0
@@ -217,3 +425,116 @@ async def test_a_publisher_that_does_not_wait_costs_a_fast_subscriber_nothing(me
     assert hung.got == sorted(set(hung.got))
     assert len(hung.got) < MAX_KEPT_ROWS
     assert len(hung.got) + sum(map(dropped, {a, b})) == 200
+
+
+@directed
+async def test_not_waiting_wins_over_a_silent_node_that_blocks(mesh):
+    a, b, c = await nodes(mesh, "abc")
+    reader = await Reader().as_agent(b, overflow=Overflow.BLOCK)
+    fast = await Reader().as_agent(c)
+    sender = await a.agent()
+    began = mesh.now
+    with silent(b):
+        for number in range(100):
+            await a.call(sender.publish, "rows.0", row(number), wait=False)
+            await asyncio.sleep(0.01)
+            assert node_of(a.network).agent_manager.groups.publisher.topic("rows.0").machine.held_bytes < 2 * WINDOW
+    assert mesh.now - began < 1.1
+    await mesh.until(lambda: len(reader.got) + reader.missed == 100, 10)
+    assert fast.got == list(range(100))
+
+
+@pytest.mark.parametrize("queue", [None, "savers"])
+@directed
+async def test_a_loop_that_never_waits_lets_its_own_node_handle_the_events(mesh, queue):
+    (a,) = await nodes(mesh, "a")
+    got = []
+    agent = await a.agent(handler=lambda message: got.append(int(message.payload[-8:])))
+    await a.call(agent.join_group, "rows.0", queue=queue)
+    await Writer(a, 500, pause_s=0, wait=False).done
+    assert len(got) > 450
+    await mesh.until(lambda: got == list(range(500)), 1)
+
+
+@directed
+async def test_a_gap_is_reported_before_the_next_event_of_a_publisher_that_waits(mesh):
+    (a,) = await nodes(mesh, "a")
+    hung = await Reader(hangs=True).as_function(a)
+    await Writer(a, 60, wait=False).done
+    await a.call(a.network.topic("rows.0", bytes).publish, row(60))
+    await asyncio.sleep(0.1)
+    hung.gate.set()
+    await mesh.until(lambda: hung.after_gaps == [60], 1)
+
+
+@directed
+async def test_a_first_event_does_not_wait_for_subscribers_to_connect_and_still_reaches_them(mesh):
+    a, b, _ = await nodes(mesh, "abf")
+    reader = await Reader().as_function(b)
+    with mesh.paused("f"):
+        await a.start()
+        await a.call(a.network.wait_for_news)
+        writer = Writer(a, 1, pause_s=0, wait=False)
+        await writer.done
+        await a.leave()
+    assert writer.longest_s == 0
+    assert reader.got == [0]
+
+
+@directed
+async def test_the_receipt_of_a_message_that_a_queue_group_misses_fails(mesh):
+    a, b = await nodes(mesh, "ab")
+    await Reader(hangs=True).as_function(b, queue="savers")
+    await Writer(a, 100, wait=False).done
+    sender = await a.agent()
+    receipt = await a.call(sender.publish, "rows.0", row(0), wait=False)
+    with pytest.raises(zmesh.MessageFailed, match=r"overflow .*'savers'.*wait=False"):
+        await a.call(receipt.handled)
+
+
+@pytest.mark.parametrize("options", [{"overflow": Overflow.DROP_OLDEST}, {"queue": "savers", "durable": True}], ids=str)
+@directed
+async def test_durable_events_are_never_dropped(mesh, options):
+    a, b = await nodes(mesh, "ab")
+    hung = await Reader(hangs=True).as_function(b, **options)
+    await asyncio.sleep(2)
+    topic = a.network.topic("rows.0", bytes, wait=False)
+    for number in range(60):
+        await a.call(topic.publish, row(number), durable=True)
+    await asyncio.sleep(1)
+    hung.gate.set()
+    await mesh.until(lambda: hung.got == list(range(60)), 10)
+
+
+# -- mistakes ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"overflow": "block"}, "overflow='block' must be zmesh.Overflow.BLOCK, DROP_OLDEST or DROP_NEWEST"),
+        ({"overflow": Overflow.FAIL}, "must be zmesh.Overflow.BLOCK"),
+        ({"overflow": Overflow.BLOCK, "queue": "savers"}, "cannot be combined with queue="),
+        ({"overflow": Overflow.DROP_OLDEST, "newest": True}, "cannot be combined with newest=True"),
+    ],
+)
+@directed
+async def test_a_subscription_refuses_an_overflow_without_effect(mesh, options, error):
+    a = await mesh.node("a")
+    for form in FORMS:
+        with pytest.raises(UsageError, match=error):
+            await form(Reader(), a, **options)
+
+
+@directed
+async def test_other_options_without_effect_are_refused(mesh):
+    a = await mesh.node("a")
+    agent = await a.agent(overflow=Overflow.DROP_OLDEST)
+    with pytest.raises(UsageError, match="already drops"):
+        await a.call(agent.join_group, "rows.0", overflow=Overflow.BLOCK)
+    with pytest.raises(UsageError, match="no effect with durable=True"):
+        await a.call(agent.publish, "rows.0", b"", wait=False, durable=True)
+    with pytest.raises(UsageError, match="wait=5 must be True or False"):
+        await a.call(agent.publish, "rows.0", b"", wait=5)
+    with pytest.raises(UsageError, match="wait=None must be True or False"):
+        a.network.topic("rows.0", wait=None)

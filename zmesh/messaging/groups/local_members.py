@@ -333,7 +333,7 @@ class LocalMembers:
         self._members_of_cache: BoundedCache[bytes, tuple[int, ...]] = BoundedCache(MAX_CACHED_TOPICS)
         # The key is a subscription's group or pattern, and its agent. Those with the default are not listed.
         self._overflows: dict[tuple[str, int], Overflow] = {}
-        self._subscriptions_cache: BoundedCache[str, list[tuple[str, int]]] = BoundedCache(MAX_CACHED_TOPICS)
+        self._subscriptions_cache: BoundedCache[str, dict[int, list[str]]] = BoundedCache(MAX_CACHED_TOPICS)
         # An agent gets a buffer with its first message that may be dropped.
         self._buffers: dict[int, DroppingBuffer] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
@@ -444,26 +444,26 @@ class LocalMembers:
             self._members_of_cache.put(topic, found)
         return found
 
-    def subscriptions_to(self, group: str | None) -> list[tuple[str, int]]:
-        """Return the memberships that receive a group, as (group or pattern, agent id) pairs. Broadcasts have none."""
+    def subscriptions_to(self, group: str | None) -> Mapping[int, Sequence[str]]:
+        """Map each agent that receives a group to the names and patterns by which it does. Broadcasts need none."""
         if group is None:
-            return []
+            return {}
         found = self._subscriptions_cache.get(group)
         if found is None:
-            names = [group, *(pattern for pattern in self._patterns.patterns if matches(pattern, group))]
-            found = [(name, agent_id) for name in names for agent_id in self._joined.get(topic_of(name), ())]
+            found = {}
+            for name in (group, *(pattern for pattern in self._patterns.patterns if matches(pattern, group))):
+                for agent_id in self._joined.get(topic_of(name), ()):
+                    found.setdefault(agent_id, []).append(name)
             self._subscriptions_cache.put(group, found)
         return found
 
     def _dropping_overflow(self, agent_id: int, group: str | None) -> Overflow | None:
         """Return how an agent has chosen to drop a group's messages, or None if any of its subscriptions has not."""
         overflow = None
-        for subscription in self.subscriptions_to(group):
-            _, member = subscription
-            if member == agent_id:
-                overflow = self._overflows.get(subscription)
-                if overflow not in DROPPING:
-                    return None
+        for name in self.subscriptions_to(group).get(agent_id, ()):
+            overflow = self._overflows.get((name, agent_id))
+            if overflow not in DROPPING:
+                return None
         return overflow
 
     def count(self, topic: bytes) -> int:

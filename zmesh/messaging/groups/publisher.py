@@ -24,6 +24,7 @@ from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import NetworkError
 from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
+from zmesh.messaging.groups.backpressure.slow_consumers import HOLD_UP_S
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.broadcast_topic import BroadcastTopic
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
@@ -418,13 +419,14 @@ class Publisher:
         self.invitations.forget_peer(node_id)
         self._end_subscriptions(node_id)
 
-    def session_renewed(self, node_id: str) -> None:
-        """Forget a peer's choices, because a change may have been lost. The peer sends them again."""
+    def forget_choices(self, node_id: str) -> None:
+        """Forget a peer's choices, because their changes may be missed. The peer sends them again when it resumes."""
         self._throttles.end_blocking(node_id)
         self.choices.forget_peer(node_id)
 
     def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
         self._end_subscriptions(node_id)
+        self.forget_choices(node_id)
         self.invitations.reset(node_id)
 
     def _end_subscriptions(self, node_id: str) -> None:
@@ -666,7 +668,8 @@ class Publisher:
         machine = topic.machine
         behind = (node_id for node_id, node in machine.subscribers.items() if node.position < machine.next_record)
         for node_id in self.choices.nodes_with(WaitingChoice.BLOCK, topic.origin.group, behind):
-            if node_id not in self._away:
+            # Progress also postpones the TAIL signal, without which a lost frame is never repaired. So record it late.
+            if node_id not in self._away and now - machine.subscribers[node_id].progress_at >= HOLD_UP_S:
                 machine.keep_waiting(now, node_id)
 
     def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:

@@ -121,6 +121,8 @@ class ChoiceUpdates:
         self._publishers = publishers
         # This is empty until an agent makes a choice. It then has all subscriptions, as the publishers know them.
         self.sent: dict[_Subscription, WaitingChoice] = {}
+        # These publishers have got the whole list. Each value is this node's incarnation at that time.
+        self._informed: dict[str, int] = {}
         # The log has named these publishers as too old.
         self._reported: dict[str, None] = {}
 
@@ -147,7 +149,7 @@ class ChoiceUpdates:
                 self.sent[group, agent_id] = choice
             self._members.slow_consumers.set_blocking(agent_id, group, is_on=choice is WaitingChoice.BLOCK)
             for node_id in (self._runtime.node_id, *self._publishers):
-                self._send(node_id, (group, agent_id), choice)
+                self._send_change(node_id, (group, agent_id), choice)
 
     def _choice_of(self, agent_id: int, group: str) -> WaitingChoice:
         if not self._members.has_joined(agent_id, group):
@@ -162,25 +164,37 @@ class ChoiceUpdates:
 
     def send_all(self, node_id: str) -> None:
         """Inform a publisher that is new, or may have forgotten this node."""
+        if not self.sent or node_id not in self._unicast.supporting_choices:
+            return
+        self._informed[node_id] = self._runtime.incarnation
         # Dropping subscriptions go last, so that the publisher never takes them for the only ones.
         for subscription in sorted(self.sent, key=self.sent.__getitem__, reverse=True):
             self._send(node_id, subscription, self.sent[subscription])
 
     def remind(self, origin: Origin) -> None:
         """Repeat ``BLOCK`` to a publisher that is waiting. It may have had another policy when it was first told."""
-        for subscription in self._members.subscriptions_to(origin.group):
+        for subscription in self._subscriptions_to(origin):
             if self.sent.get(subscription) is WaitingChoice.BLOCK:
-                self._send(origin.node_id, subscription, WaitingChoice.BLOCK)
+                self._send_change(origin.node_id, subscription, WaitingChoice.BLOCK)
+
+    def _subscriptions_to(self, origin: Origin) -> list[_Subscription]:
+        by_agent = self._members.subscriptions_to(origin.group)
+        return [(group, agent_id) for agent_id, groups in by_agent.items() for group in groups]
+
+    def _send_change(self, node_id: str, subscription: _Subscription, choice: WaitingChoice) -> None:
+        if self._informed.get(node_id) == self._runtime.incarnation:
+            self._send(node_id, subscription, choice)
+        else:
+            self.send_all(node_id)
 
     def _send(self, node_id: str, subscription: _Subscription, choice: WaitingChoice) -> None:
-        if node_id in self._unicast.supporting_choices:
-            self._unicast.send_control(node_id, ChoiceUpdate(self._runtime.incarnation, *subscription, choice))
+        self._unicast.send_control(node_id, ChoiceUpdate(self._runtime.incarnation, *subscription, choice))
 
     def check_publisher(self, origin: Origin) -> None:
         """Warn, once for each publisher, if messages arrive from one that does not know ``overflow=``."""
         if origin.node_id in self._unicast.supporting_choices or origin.node_id in self._reported:
             return
-        for group, agent_id in self._members.subscriptions_to(origin.group):
+        for group, agent_id in self._subscriptions_to(origin):
             overflow = self._members.overflow_of(agent_id, group)
             if overflow is not None:
                 self._reported[origin.node_id] = None
@@ -193,4 +207,5 @@ class ChoiceUpdates:
                 return
 
     def forget_peer(self, node_id: str) -> None:
+        self._informed.pop(node_id, None)
         self._reported.pop(node_id, None)
