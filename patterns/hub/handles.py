@@ -24,7 +24,7 @@ from zmesh.patterns.hub.events import HubEvent, PeerJoined, PeerLeft, PeerMessag
 from zmesh.patterns.hub.hub_machine import NEEDS_AUTHENTICATOR, HubMachine
 from zmesh.patterns.hub.peer_machine import HUB_NAME, HubPeerMachine
 from zmesh.patterns.hub.session import MAX_NAME_BYTES, MIN_FRAME_LIMIT_BYTES, ReadMark, ReceiverFull
-from zmesh.patterns.hub.two_way import SOCKET, TwoWayMachine, format_names
+from zmesh.patterns.hub.two_way import LINGER_ADVICE, SOCKET, QueueLimits, TwoWayMachine, format_names
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.connections.backlog import drain_thread
@@ -32,10 +32,12 @@ from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.protocol import Frames, PatternMachine
-from zmesh.patterns.machine.settings import Pulse, text_of
+from zmesh.patterns.machine.settings import Pulse, endpoints_of, is_number, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, SocketConfigs
 
 WAIT_S: Final = 10.0
+# A ``send`` that has waited this long logs a warning, because its program may be deadlocked.
+LONG_SEND_S: Final = 10.0
 # Even with an unlimited ``zmq.LINGER``, an object that was not closed must not keep its program from ending.
 MAX_UNCLOSED_WAIT_S: Final = 10.0
 
@@ -44,7 +46,7 @@ MAX_UNCLOSED_WAIT_S: Final = 10.0
 MAX_QUEUED_MESSAGES: Final = 2500
 
 # The protocol depends on these socket options.
-_RESERVED_OPTIONS: Final = (zmq.ROUTING_ID, zmq.SNDHWM, zmq.IMMEDIATE, zmq.ROUTER_HANDOVER, zmq.PROBE_ROUTER)
+_RESERVED_OPTIONS: Final = (zmq.ROUTING_ID, zmq.IMMEDIATE, zmq.ROUTER_HANDOVER, zmq.PROBE_ROUTER)
 
 
 # -- what a hub and a peer share ---------------------------------------------------------------------------------------
@@ -70,7 +72,13 @@ class _TwoWayHandle(Handle[None]):
                 raise ConfigurationError(f"{type(self).__name__} manages zmq.{option.name}: remove it from options")
         linger_ms = options.get(zmq.LINGER, config.linger_ms)
         self._linger_s = linger_ms / 1000 if isinstance(linger_ms, int) and linger_ms >= 0 else math.inf
-        return config
+        self._limits = QueueLimits(queued=_limit_of(options, zmq.SNDHWM), unread=_limit_of(options, zmq.RCVHWM))
+        # The state machine applies ``SNDHWM``, because the socket's own queue must fit the window.
+        return replace(config, options={option: value for option, value in options.items() if option != zmq.SNDHWM})
+
+    def _full_error(self, name: str, timeout_s: float | None) -> NetworkError:
+        reason = f"the message was not sent, because {self._machine.describe_full(name)}"
+        return self._driver.wait_error(timeout_s, reason)
 
     def _pop_event(self) -> HubEvent | None:
         """Remove and decode the next event, if there is one. This needs no lock, because ``popleft`` is atomic."""
@@ -94,6 +102,16 @@ class _TwoWayHandle(Handle[None]):
                 return entry
 
 
+def _limit_of(options: Options, option: zmq.SocketOption) -> float:
+    """Return a high-water mark in messages, or 0 if it is not set. As in ZeroMQ, the value 0 means no limit."""
+    if option not in options:
+        return 0
+    value = options[option]
+    if not is_number(value, below=math.inf):
+        raise ConfigurationError(f"zmq.{option.name}={value!r} must be a number of messages, or 0 for no limit")
+    return int(value) or math.inf
+
+
 def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger_s: float) -> None:
     """Send the messages of an object that its program has dropped, or has left open at exit."""
     # The *drain thread* runs the machine in the background while the user's code is busy. The garbage collector may
@@ -103,7 +121,10 @@ def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger
         with suppress(zmq.ZMQError, NetworkError):
             driver.flush(machine.ask_for_confirmation, machine.is_flushed, linger_s)
     if driver.is_open and not machine.is_flushed():
-        logger.warning("the last messages may be lost: a hub or its peer ended before the other side confirmed them")
+        logger.warning(
+            "the last messages may be lost: a hub or its peer ended before the other side confirmed them (%s)",
+            LINGER_ADVICE,
+        )
 
 
 class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
@@ -121,21 +142,28 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
     def _send(self, name: str, frames: Frames, timeout_s: float | None) -> None:
         driver = self._driver
         until = math.inf if timeout_s is None else driver.deadline_after(timeout_s)
+        try:
+            # The machine's ``accept`` takes the outgoing message, and returns the frames to send.
+            return driver.send(SOCKET, self._machine.accept, name, frames)
+        except ReceiverFull:
+            pass
+        accept = partial(self._machine.accept, has_timeout=until < math.inf)
+        may_send = partial(self._machine.may_send, name, has_timeout=until < math.inf)
+        warn_at = driver.deadline_after(LONG_SEND_S)
         while True:
-            try:
-                # The machine's ``accept`` takes the outgoing message, and returns the frames to send.
-                return driver.send(SOCKET, self._machine.accept, name, frames)
-            except ReceiverFull:
-                pass
-            if not driver.wait_until(partial(self._machine.may_send, name), until):
-                raise driver.wait_error(timeout_s, self._machine.describe_full(name))
+            if driver.wait_until(may_send, min(until, warn_at)):
+                # Another thread may take the room first.
+                with suppress(ReceiverFull):
+                    return driver.send(SOCKET, accept, name, frames)
+            elif until <= warn_at or driver.is_stopped:
+                raise self._full_error(name, timeout_s)
+            else:
+                driver.act(self._machine.warn_of_wait, name, LONG_SEND_S)
+                warn_at = math.inf
 
-    def _receive(self, timeout_s: float | None) -> HubEvent | None:
+    def _wait_for_event(self, timeout_s: float | None) -> HubEvent | None:
+        """Wait for the next event. Callers try ``_pop_event`` first, which is much faster if one is ready."""
         driver = self._driver
-        if not driver.is_stopped:
-            event = self._pop_event()
-            if event is not None:
-                return event
         until = driver.deadline_after(timeout_s)
         while driver.wait_until(self._machine.has_unread, until):
             event = self._pop_event()
@@ -162,15 +190,32 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
     async def _send(self, name: str, frames: Frames, timeout_s: float | None) -> None:
         driver = self._driver
         until = driver.deadline_after(timeout_s)
-        while True:
-            try:
-                driver.send(SOCKET, self._machine.accept, name, frames)
-                break
-            except ReceiverFull:
-                pass
-            if not await driver.wait_until(partial(self._machine.may_send, name), until):
-                raise driver.wait_error(timeout_s, self._machine.describe_full(name))
+        is_sent = True
+        try:
+            driver.send(SOCKET, self._machine.accept, name, frames)
+        except ReceiverFull:
+            is_sent = False
+        if not is_sent and not await self._send_to_full(name, frames, until):
+            raise self._full_error(name, timeout_s)
         await driver.give_way()  # A sender that never has to wait must still let other tasks run.
+
+    async def _send_to_full(self, name: str, frames: Frames, until: float) -> bool:
+        """Wait until the receiver has room, and send the message. Returns False at ``until``."""
+        driver = self._driver
+        accept = partial(self._machine.accept, has_timeout=until < math.inf)
+        may_send = partial(self._machine.may_send, name, has_timeout=until < math.inf)
+        warn_at = driver.deadline_after(LONG_SEND_S)
+        while True:
+            if await driver.wait_until(may_send, min(until, warn_at)):
+                # Another task may take the room first.
+                with suppress(ReceiverFull):
+                    driver.send(SOCKET, accept, name, frames)
+                    return True
+            elif until <= warn_at:
+                return False
+            else:
+                driver.act(self._machine.warn_of_wait, name, LONG_SEND_S)
+                warn_at = math.inf
 
     async def _receive(self) -> HubEvent:
         await self._driver.give_way()
@@ -188,8 +233,9 @@ class _Hub(_TwoWayHandle, Listener[None]):
 
     def __init__(
         self,
-        endpoint: str,
+        endpoint: str | Sequence[str],
         *,
+        bare_heartbeats: bool = True,
         pulse: Pulse | None = None,
         codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -199,7 +245,9 @@ class _Hub(_TwoWayHandle, Listener[None]):
         """Create a hub.
 
         Args:
-            endpoint: The address at which to listen.
+            endpoint: The address at which to listen, or several. Then ``endpoint()`` returns the last one.
+            bare_heartbeats: Pass False to serve existing DEALER and REQ programs. A bare socket then gets no
+                heartbeats, and is never reported as silent, unless it sends a heartbeat itself.
             pulse: The heartbeat interval and timeout.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame. Each ``HubPeer`` must have the same.
@@ -209,11 +257,30 @@ class _Hub(_TwoWayHandle, Listener[None]):
         config = self._configure(zmq.ROUTER, codec, max_frame_bytes, options)
         if config.authenticates and context is None:
             raise ConfigurationError(NEEDS_AUTHENTICATOR)
-        self._machine = HubMachine(pulse, max_frame_bytes, os.urandom, authenticates=config.authenticates)
+        if not isinstance(bare_heartbeats, bool):
+            raise ConfigurationError(f"bare_heartbeats={bare_heartbeats!r} must be True or False")
+        endpoints = endpoints_of(endpoint)
+        if not endpoints:
+            raise ConfigurationError("a hub needs at least one endpoint, such as 'tcp://127.0.0.1:5555'")
+        self._machine = HubMachine(
+            pulse,
+            max_frame_bytes,
+            os.urandom,
+            self._limits,
+            authenticates=config.authenticates,
+            bare_heartbeats=bare_heartbeats,
+            hides_envelopes=self._codec.encodes_values and not bare_heartbeats,
+        )
         # With ``ROUTER_HANDOVER``, a new connection takes over a routing id that is in use. A plain DEALER needs that
         # to return after a power loss. With keys it is off, because one peer could take another's messages.
         defaults: Options = {zmq.SNDHWM: MAX_QUEUED_MESSAGES, zmq.ROUTER_HANDOVER: int(not config.authenticates)}
-        config = replace(config, bind=[endpoint], defaults=defaults, puts_names_in_routing_ids=True)
+        config = replace(
+            config,
+            bind=endpoints,
+            defaults=defaults,
+            puts_names_in_routing_ids=True,
+            reports_departures=not bare_heartbeats,
+        )
         self._drive(self._machine, {SOCKET: config}, context)
 
     def peers(self) -> list[str]:
@@ -233,14 +300,16 @@ class Hub(_Hub, _BlockingTwoWayHandle):
         with Hub("tcp://*:5555") as hub:
             for event in hub:
                 if isinstance(event, PeerJoined):
-                    hub.send(event.name, b"welcome")
+                    with contextlib.suppress(PeerLost):  # It may have left again.
+                        hub.send(event.name, b"welcome")
     """
 
     def send(self, name: str, *frames: Any, timeout_s: float | None = None) -> None:
         """Send a message to a peer. The call waits while that peer has too many unread messages.
 
         Args:
-            name: The peer's name. Messages for a silent peer are queued.
+            name: The peer's name. Messages for a silent peer are queued. Without a timeout, 16 MiB more are queued
+                for it before the call waits.
             frames: Bytes or other buffers. With a codec, pass one value.
             timeout_s: How long to wait for a full peer, or None for no limit.
 
@@ -252,7 +321,8 @@ class Hub(_Hub, _BlockingTwoWayHandle):
 
     def receive(self, timeout_s: float | None = None) -> PeerMessage | PeerJoined | PeerSilent | PeerLeft | None:
         """Wait for the next message or change of a peer. Returns None after the timeout or ``stop``."""
-        return self._receive(timeout_s)
+        event = None if self._driver.is_stopped else self._pop_event()
+        return event or self._wait_for_event(timeout_s)
 
     def wait(self, *names: str, timeout_s: float | None = WAIT_S) -> None:
         """Wait until all of these peers have joined. Raises ``RequestTimeout`` after ``timeout_s``."""
@@ -262,7 +332,7 @@ class Hub(_Hub, _BlockingTwoWayHandle):
 
     def __iter__(self) -> Iterator[HubEvent]:
         """Yield every event, until ``stop`` is called."""
-        while (event := self._receive(None)) is not None:
+        while (event := self.receive()) is not None:
             yield event
 
 
@@ -333,7 +403,7 @@ class _HubPeer(_TwoWayHandle):
         encoded = b"" if name is None else text_of("name", name).encode()
         if len(encoded) > MAX_NAME_BYTES:
             raise ConfigurationError(f"a peer's name must have at most {MAX_NAME_BYTES} bytes")
-        self._machine = HubPeerMachine(encoded, pulse, max_frame_bytes, os.urandom)
+        self._machine = HubPeerMachine(encoded, pulse, max_frame_bytes, os.urandom, self._limits)
         # The window limits the send queue.
         defaults: Options = {zmq.SNDHWM: 0, zmq.RECONNECT_IVL_MAX: 1000}
         self._drive(self._machine, {SOCKET: replace(config, connect=[endpoint], defaults=defaults)}, context)
@@ -373,13 +443,17 @@ class HubPeer(_HubPeer, _BlockingTwoWayHandle):
 
         Raises ``Refused`` if the hub has refused this peer, or if a newer peer has taken its name.
         """
-        message = self._receive(timeout_s)
+        message = None if self._driver.is_stopped else self._pop_event()
+        if message is None:
+            message = self._wait_for_event(timeout_s)
         return message.body if type(message) is PeerMessage else None
 
     def __iter__(self) -> Iterator[Body]:
         """Yield every message, until ``stop`` is called."""
-        while isinstance(message := self._receive(None), PeerMessage):
-            yield message.body
+        while not self._driver.is_stopped:
+            message = self._pop_event() or self._wait_for_event(None)
+            if type(message) is PeerMessage:
+                yield message.body
 
 
 @exported_from("zmesh.patterns")

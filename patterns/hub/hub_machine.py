@@ -11,7 +11,8 @@ The heartbeats of a session carry two *counters*: the messages received, and the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from zmesh.errors import PeerLost, UsageError
@@ -38,7 +39,16 @@ from zmesh.patterns.hub.session import (
     ReadMark,
     ReceiverFull,
 )
-from zmesh.patterns.hub.two_way import SOCKET, Effects, TwoWayMachine, format_names, warn_of_unconfirmed
+from zmesh.patterns.hub.two_way import (
+    DEFAULT_LIMITS,
+    LINGER_ADVICE,
+    SOCKET,
+    Effects,
+    QueueLimits,
+    TwoWayMachine,
+    format_names,
+    warn_of_unconfirmed,
+)
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
 from zmesh.patterns.machine.protocol import Effect, Frames, Progress, SendMessage
@@ -48,6 +58,9 @@ from zmesh.patterns.machine.settings import Pulse, text_of
 BARE_OVERHEAD_BYTES: Final = 192
 # A ROUTER cannot be polled for room in one peer's queue, so the hub retries a full bare DEALER at this interval.
 RETRY_S: Final = 0.01
+# This much is queued for a peer that is full and silent, instead of making a sender without a timeout wait. That lets
+# the sender's loop finish its round, serve the other peers, and read ``PeerSilent``.
+MAX_SILENT_QUEUE_BYTES: Final = 16 * 1024 * 1024
 
 NEEDS_AUTHENTICATOR: Final = (
     "a hub with keys gets its peers' names from an IronhouseDoor: create one, and pass its context to the hub as "
@@ -61,7 +74,7 @@ class HubMember:
     The user addresses a peer by its name, ``session.name``. ``routing_id`` identifies its current connection.
     ``peer_id`` stays the same across reconnects, which tells a returning peer from a new one with the same name.
 
-    A bare DEALER has no ``peer_id``, and confirms nothing. Its session holds only a message that ZeroMQ has refused.
+    A bare DEALER has no ``peer_id``, and confirms nothing. Its session queues the messages that ZeroMQ has no room for.
     """
 
     def __init__(self, now: float, session: HubSession, routing_id: bytes, peer_id: bytes | None) -> None:
@@ -69,6 +82,10 @@ class HubMember:
         self.routing_id = routing_id
         self.peer_id = peer_id
         self.is_bare = peer_id is None
+        # Without heartbeats, the peer is sent none, and is never silent.
+        self.has_heartbeats = True
+        # These frames precede each message to a bare peer. A REQ socket needs an empty one.
+        self.envelope: Frames = ()
         self.heard_at = now
         self.is_silent = False
         # Once its connection has closed, the peer is removed at this time, unless it reconnects. Its last messages are
@@ -84,9 +101,12 @@ class HubMember:
     def welcome(self) -> list[Effect[None]]:
         """Answer HELLO, resend the unconfirmed messages, and ask the peer to confirm them."""
         session = self.session
+        session.release()
         return self.transmit([WELCOME, session.id, session.counters()], *session.unconfirmed, [PING])
 
     def heartbeat(self) -> list[Effect[None]]:
+        if not self.has_heartbeats:
+            return []
         if self.is_bare:
             return self.transmit([BARE_HEARTBEAT])
         return self.transmit([STATUS, self.session.counters()])
@@ -98,19 +118,33 @@ class HubMachine(TwoWayMachine):
     Silence is only reported, and discards nothing, because a short outage looks like a power loss. A peer is removed
     when its connection has ended, which the hub learns when ZeroMQ cannot route a heartbeat.
 
+    With ``bare_heartbeats`` false, a bare peer has no heartbeats unless it sends one, so the driver must report the
+    end of its connection. If ``hides_envelopes`` is true as well, the hub removes the empty first frame of a REQ
+    socket's messages, and adds it to the replies.
+
     For example, a peer's cable is pulled. After ``silence_s``, the user gets ``PeerSilent``. When the connection ends,
     ``unroutable`` sets ``leaves_at``. A HELLO before that time resumes the session, and the user gets ``PeerJoined``.
     Otherwise, the user gets ``PeerLeft``.
     """
 
     def __init__(
-        self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes], *, authenticates: bool
+        self,
+        pulse: Pulse | None,
+        max_frame_bytes: int,
+        random_bytes: Callable[[int], bytes],
+        limits: QueueLimits = DEFAULT_LIMITS,
+        *,
+        authenticates: bool,
+        bare_heartbeats: bool = True,
+        hides_envelopes: bool = False,
     ) -> None:
-        super().__init__(pulse, max_frame_bytes, random_bytes)
+        super().__init__(pulse, max_frame_bytes, random_bytes, limits)
+        self._bare_heartbeats = bare_heartbeats
+        self._hides_envelopes = hides_envelopes
         self._authenticates = authenticates
         self._by_name: dict[str, HubMember] = {}
         self._by_routing_id: dict[bytes, HubMember] = {}
-        # Each of these bare DEALERs has a message that ZeroMQ has refused.
+        # Each of these bare DEALERs has queued messages, the first of which ZeroMQ has refused.
         self._blocked: dict[HubMember, None] = {}
         # The members are checked with each heartbeat, or earlier if one is due to fall silent or to leave.
         self._check_at = math.inf
@@ -129,8 +163,8 @@ class HubMachine(TwoWayMachine):
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._by_name and not self._by_name[name].is_silent for name in names)
 
-    def accept(self, name: str, body: Frames) -> Frames:
-        """Take the user's message to a peer. Returns the frames to send, or none while the peer is disconnected."""
+    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+        """Take the user's message to a peer. Returns the frames to send, or none if it is disconnected or full."""
         if not isinstance(name, str):
             raise UsageError(f"the first argument must be the peer's name as a string, not {type(name).__name__}")
         member = self._by_name.get(name)
@@ -139,33 +173,57 @@ class HubMachine(TwoWayMachine):
                 f"the peer {name!r} has not joined, or has left. The peers are: {format_names(self._by_name)}"
             )
         if member.is_bare:
-            if len(body) == 1 and not body[0]:
+            if member.envelope:
+                body = (*member.envelope, *body)
+            if len(body) == 1 and not body[0] and member.has_heartbeats:
                 raise UsageError(
                     f"{name!r} is a bare DEALER, for which an empty message is a heartbeat: send some data"
                 )
-            if not self.may_send(name):
+            if not self.may_send(name, has_timeout):
                 raise ReceiverFull
+            if member in self._blocked:
+                member.session.enqueue(body)
+                return ()
             return (member.routing_id, *body)
 
         # The session keeps the message until it is confirmed, so a disconnected peer gets it after its next HELLO.
-        message = member.session.add(body)
+        try:
+            message = member.session.add(body)
+        except ReceiverFull:
+            if not self._may_queue(member, has_timeout):
+                raise
+            member.session.enqueue(body)
+            return ()
         is_connected = member.leaves_at is None
         return (member.routing_id, *message) if is_connected else ()
 
-    def may_send(self, name: str) -> bool:
+    def may_send(self, name: str, has_timeout: bool = True) -> bool:
         member = self._by_name.get(name)
         if member is None:
             return True
         if member.is_bare:
-            return member not in self._blocked and member.leaves_at is None
-        return member.session.has_credit()
+            if member.leaves_at is not None:
+                # Within a heartbeat, the peer has either reconnected or left.
+                return len(member.session.queued) < self._limits.queued
+            return member not in self._blocked or self._may_queue(member, has_timeout)
+        return member.session.has_credit() or self._may_queue(member, has_timeout)
+
+    def _may_queue(self, member: HubMember, has_timeout: bool) -> bool:
+        """Whether to accept a message for a peer that is full."""
+        if len(member.session.queued) < self._limits.queued:
+            return True
+        return member.is_silent and not has_timeout and member.session.queued_bytes < MAX_SILENT_QUEUE_BYTES
 
     def describe_full(self, name: str) -> str:
-        return f"the message was not sent, because {name!r} has not read the earlier ones"
+        return f"{name!r} has not read the earlier ones"
+
+    def _session_with(self, name: str) -> HubSession | None:
+        member = self._by_name.get(name)
+        return None if member is None else member.session
 
     def grant(self, now: float, mark: ReadMark) -> Effects:
         """Give a peer credit for the messages that the user has read, up to ``mark``."""
-        mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
+        mark.session.record_read(mark)
         member = self._by_name.get(mark.session.name)
         return () if member is None or member.is_bare else member.heartbeat()
 
@@ -177,14 +235,14 @@ class HubMachine(TwoWayMachine):
         return effects
 
     def is_flushed(self) -> bool:
-        return not any(member.session.unconfirmed for member in self._by_name.values())
+        return not any(member.session.count_pending() for member in self._by_name.values())
 
     def leave(self, now: float) -> Effects:
         effects: list[Effect[None]] = []
         for member in list(self._by_name.values()):
             if not member.is_bare:
                 effects += member.transmit([BYE, member.session.counters()])
-            self._remove(member, "the hub was closed")
+            self._remove(member, f"the hub was closed ({LINGER_ADVICE})")
         self._discard_unread()
         return effects
 
@@ -218,7 +276,12 @@ class HubMachine(TwoWayMachine):
         # The peer may have reconnected with the same routing id. If it has not, the next heartbeat fails again.
         member.leaves_at = None
         if len(body) == 1 and body[0] == BARE_HEARTBEAT:
+            member.has_heartbeats = True
             return ()
+        if self._hides_envelopes:
+            # No codec begins a message with an empty frame.
+            member.envelope = () if body[0] else body[:1]
+            body = body[len(member.envelope) :]
         return self._deliver(now, member.session, body, sum(map(len, body)) + BARE_OVERHEAD_BYTES * len(body))
 
     def _receive_command(self, now: float, member: HubMember, command: bytes, arguments: Frames) -> Effects:
@@ -233,7 +296,8 @@ class HubMachine(TwoWayMachine):
             return self._reject()
         if command == BYE:
             self._remove(member, "it was closed")
-        return ()
+            return ()
+        return member.transmit(*member.session.release())
 
     # -- joining and leaving -------------------------------------------------------------------------------------------
 
@@ -255,8 +319,9 @@ class HubMachine(TwoWayMachine):
             return [SendMessage(SOCKET, [routing_id, RESET])]
         # Any other message comes from a bare DEALER, which joins now.
         name = key_name or _name_in(routing_id)
-        effects = self._admit(HubMember(now, HubSession(name, session_id=b""), routing_id, peer_id=None))
-        return [*effects, *self.receive(now, SOCKET, frames)]
+        newcomer = HubMember(now, HubSession(name, session_id=b""), routing_id, peer_id=None)
+        newcomer.has_heartbeats = self._bare_heartbeats
+        return [*self._admit(newcomer), *self.receive(now, SOCKET, frames)]
 
     def _receive_hello(self, now: float, routing_id: bytes, hello: HubGreeting) -> Effects:
         """Check a greeting, and start or resume its session."""
@@ -301,12 +366,12 @@ class HubMachine(TwoWayMachine):
             if not previous.is_bare:
                 effects.append(_refusal(previous.routing_id, f"a newer peer is named {name!r}: use unique names"))
         self._by_name[name] = self._by_routing_id[member.routing_id] = member
-        self.inbox.append(PeerJoined(name))
+        self.inbox.append(name, PeerJoined(name))
         return effects
 
     def _revive(self, member: HubMember) -> None:
         member.is_silent = False
-        self.inbox.append(PeerJoined(member.session.name))
+        self.inbox.append(member.session.name, PeerJoined(member.session.name))
 
     def _remove(self, member: HubMember, reason: str) -> None:
         session = member.session
@@ -314,7 +379,7 @@ class HubMachine(TwoWayMachine):
         del self._by_routing_id[member.routing_id]
         self._blocked.pop(member, None)
         warn_of_unconfirmed(session, reason)
-        self.inbox.append(PeerLeft(session.name, len(session.unconfirmed)))
+        self.inbox.append(session.name, PeerLeft(session.name, session.count_pending()))
 
     # -- the driver's reports about connections ------------------------------------------------------------------------
 
@@ -340,8 +405,8 @@ class HubMachine(TwoWayMachine):
         if not member.is_bare:
             # A connection must have no gap, so the session can continue only on a new one.
             self.unroutable(now, socket, routing_id)
-        elif body != [BARE_HEARTBEAT]:
-            member.session.unconfirmed.append(body)
+        elif body != [BARE_HEARTBEAT] or not member.has_heartbeats:
+            member.session.enqueue(body, is_next=True)
             self._blocked[member] = None
             self._retry_at = min(self._retry_at, now + RETRY_S)
         return ()
@@ -358,18 +423,18 @@ class HubMachine(TwoWayMachine):
 
     # -- timers --------------------------------------------------------------------------------------------------------
 
-    def handle_timeout(self, now: float) -> Effects:
+    def handle_timeout(self, now: float) -> Iterable[Effect[None]]:
         effects: list[Effect[None]] = []
         is_heartbeat_due = now >= self._heartbeat_at
         if is_heartbeat_due:
             self._heartbeat_at = now + self._pulse.heartbeat_s
         if now >= self._check_at:
             self._check_members(now)
-        if now >= self._retry_at:
-            effects += self._retry_blocked()
         if is_heartbeat_due:
             for member in self._by_name.values():
                 effects += member.heartbeat()
+        if now >= self._retry_at:
+            return chain(self._retry_blocked(now), effects)
         return effects
 
     def _check_members(self, now: float) -> None:
@@ -381,23 +446,32 @@ class HubMachine(TwoWayMachine):
                     self._check_at = min(self._check_at, member.leaves_at)
                 else:
                     self._remove(member, "its connection has ended")
-            elif not member.is_silent:
+            elif member.has_heartbeats and not member.is_silent:
                 silent_at = member.heard_at + self._pulse.silence_s
                 if now < silent_at:
                     self._check_at = min(self._check_at, silent_at)
                 else:
                     member.is_silent = True
-                    self.inbox.append(PeerSilent(member.session.name))
+                    self.inbox.append(member.session.name, PeerSilent(member.session.name))
 
-    def _retry_blocked(self) -> Effects:
-        """Resend each bare DEALER's refused message. If ZeroMQ refuses it again, it comes back through ``unsent``."""
-        self._retry_at = math.inf
-        effects = []
-        for member in self._blocked:
-            body = member.session.unconfirmed.popleft()
-            effects.append(SendMessage(SOCKET, (member.routing_id, *body)))
-        self._blocked.clear()
-        return effects
+    def _retry_blocked(self, now: float) -> Iterator[SendMessage]:
+        """Send each bare DEALER's queued messages, until ZeroMQ refuses one.
+
+        The driver returns a refused message to the queue through ``unsent``, before it takes the next effect.
+        """
+        self._retry_at = now + RETRY_S
+        for member in list(self._blocked):
+            session = member.session
+            while session.queued:
+                count = len(session.queued)
+                yield SendMessage(SOCKET, (member.routing_id, *session.dequeue()))
+                is_refused = len(session.queued) == count
+                if is_refused:
+                    break
+            if not session.queued:
+                del self._blocked[member]
+        if not self._blocked:
+            self._retry_at = math.inf
 
     def next_deadline(self) -> float:
         return min(self._check_at, self._retry_at)

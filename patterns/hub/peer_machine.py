@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zmesh.errors import Refused
+from zmesh.patterns.hub.inbox import FairInbox
 from zmesh.patterns.hub.session import (
     BYE,
     COMMAND_BYTES,
@@ -28,8 +29,17 @@ from zmesh.patterns.hub.session import (
     HubGreeting,
     HubSession,
     ReadMark,
+    ReceiverFull,
 )
-from zmesh.patterns.hub.two_way import SOCKET, Effects, TwoWayMachine, warn_of_unconfirmed
+from zmesh.patterns.hub.two_way import (
+    DEFAULT_LIMITS,
+    LINGER_ADVICE,
+    SOCKET,
+    Effects,
+    QueueLimits,
+    TwoWayMachine,
+    warn_of_unconfirmed,
+)
 from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket, SendMessage
 from zmesh.patterns.machine.settings import Pulse
 
@@ -45,9 +55,14 @@ class HubPeerMachine(TwoWayMachine):
     """
 
     def __init__(
-        self, name: bytes, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]
+        self,
+        name: bytes,
+        pulse: Pulse | None,
+        max_frame_bytes: int,
+        random_bytes: Callable[[int], bytes],
+        limits: QueueLimits = DEFAULT_LIMITS,
     ) -> None:
-        super().__init__(pulse, max_frame_bytes, random_bytes)
+        super().__init__(pulse, max_frame_bytes, random_bytes, limits)
         self.is_connected = False
         self._name = name
         self._peer_id = b""
@@ -61,7 +76,7 @@ class HubPeerMachine(TwoWayMachine):
         self._peer_id = self._random_bytes(ID_BYTES)
         self._session = HubSession(HUB_NAME, b"")
         self._refusal = None
-        self.inbox.clear()
+        self.inbox = FairInbox(HUB_NAME)
         return [self._greet(now)]
 
     def raise_if_refused(self) -> None:
@@ -71,34 +86,45 @@ class HubPeerMachine(TwoWayMachine):
     def has_unread(self) -> bool:
         return bool(self.inbox) or self._refusal is not None
 
-    def accept(self, name: str, body: Frames) -> Frames:
-        """Queue the user's message. Returns the frames to send now, or none while there is no connection."""
-        if self.is_connected:
-            return self._session.add(body)
-        self.raise_if_refused()
-        self._session.add(body)
+    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+        """Take the user's message. Returns the frames to send now, or none without a connection or without credit."""
+        try:
+            if self.is_connected:
+                return self._session.add(body)
+            self.raise_if_refused()
+            self._session.add(body)
+        except ReceiverFull:
+            if not self.may_send(name):
+                raise
+            self._session.enqueue(body)
         return ()
 
-    def may_send(self, name: str) -> bool:
-        return self._session.has_credit() or self._refusal is not None
+    def may_send(self, name: str, has_timeout: bool = True) -> bool:
+        has_room = self._session.has_credit() or len(self._session.queued) < self._limits.queued
+        return has_room or self._refusal is not None
 
     def describe_full(self, name: str) -> str:
-        cause = "has not read the earlier ones" if self.is_connected else "is unreachable, and the queue is full"
-        return f"the message was not sent, because the hub {cause}"
+        if self.is_connected:
+            return "the hub has not read the earlier ones"
+        return "the hub is unreachable, and the queue is full"
+
+    def _session_with(self, name: str) -> HubSession:
+        return self._session
 
     def grant(self, now: float, mark: ReadMark) -> Effects:
         """Give the hub credit for the messages that the user has read, up to ``mark``."""
-        mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
+        mark.session.record_read(mark)
         return [self._status()] if self.is_connected else ()
 
     def ask_for_confirmation(self, now: float) -> Effects:
         return [SendMessage(SOCKET, [PING])] if self.is_connected else ()
 
     def is_flushed(self) -> bool:
-        return not self._session.unconfirmed or self._refusal is not None
+        return not self._session.count_pending() or self._refusal is not None
 
     def leave(self, now: float) -> Effects:
-        warn_of_unconfirmed(self._session, self._refusal or "the peer was closed before the hub confirmed them")
+        reason = self._refusal or f"the peer was closed before the hub confirmed them ({LINGER_ADVICE})"
+        warn_of_unconfirmed(self._session, reason)
         self._discard_unread()
         if not self.is_connected:
             # Discard the greeting, or closing would wait for it to be sent.
@@ -139,16 +165,20 @@ class HubPeerMachine(TwoWayMachine):
         are_counters_valid = self._session.confirm(arguments[0])
         if not are_counters_valid:
             return self._reject()
-        return self._reconnect(now) if command == BYE else ()
+        released = self._session.release()
+        if command == BYE:
+            return self._reconnect(now)
+        return [SendMessage(SOCKET, message) for message in released]
 
     def _receive_welcome(self, now: float, session_id: bytes, counters: bytes) -> Effects:
         if session_id != self._session.id:
             # The hub has started a new session, so carry the waiting messages over to it.
-            unconfirmed = self._session.unconfirmed
+            earlier = self._session
             self._session = HubSession(HUB_NAME, session_id)
-            self._session.adopt(unconfirmed)
+            self._session.adopt(earlier)
         if not self._session.confirm(counters):
             return self._reject()
+        self._session.release()
         self.is_connected = True
         self._heard_at = now
         # The PING makes the hub confirm the resent messages at once.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections import deque
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from zmesh.patterns.machine.protocol import Frames
@@ -60,6 +60,7 @@ class ReadMark(NamedTuple):
 
     session: HubSession
     read_bytes: int
+    read_messages: int
 
 
 class HubSession:
@@ -77,6 +78,8 @@ class HubSession:
         # ``ReadMark`` when ``received_bytes`` reaches ``mark_at_bytes``.
         self.received = 0
         self.received_bytes = 0
+        self.dropped = 0
+        self.read_messages = 0
         self.read_bytes = 0
         self.mark_at_bytes = CREDIT_STEP_BYTES
 
@@ -86,6 +89,19 @@ class HubSession:
         self._confirmed = 0
         self._sent_bytes = 0
         self._limit_bytes = WINDOW_BYTES
+        # These messages were accepted although the other side was full, and have not been sent yet.
+        self.queued: deque[Frames] = deque()
+        self.queued_bytes = 0
+        # A waiting sender causes no further warning before this time.
+        self.warn_of_wait_at = -math.inf
+
+    def count_unread(self) -> int:
+        return self.received - self.dropped - self.read_messages
+
+    def record_read(self, mark: ReadMark) -> None:
+        """Record that the user has reached ``mark``. Several threads may report their marks out of order."""
+        self.read_messages = max(self.read_messages, mark.read_messages)
+        self.read_bytes = max(self.read_bytes, mark.read_bytes)
 
     def has_credit(self) -> bool:
         return self._sent_bytes < self._limit_bytes
@@ -105,11 +121,41 @@ class HubSession:
         self.unconfirmed.append(message)
         return message
 
-    def adopt(self, messages: Iterable[Frames]) -> None:
-        """Take over the unconfirmed messages of an earlier session."""
-        for message in messages:
+    def enqueue(self, body: Frames, *, is_next: bool = False) -> None:
+        """Keep an outgoing message until the other side has room for it."""
+        self.queued_bytes += sum(map(len, body)) + MESSAGE_OVERHEAD_BYTES
+        if is_next:
+            self.queued.appendleft(body)
+        else:
+            self.queued.append(body)
+
+    def dequeue(self) -> Frames:
+        body = self.queued.popleft()
+        self.queued_bytes -= sum(map(len, body)) + MESSAGE_OVERHEAD_BYTES
+        return body
+
+    def release(self) -> list[Frames]:
+        """Return the frames of the queued messages for which there is credit now. Call this after ``confirm``."""
+        messages: list[Frames] = []
+        while self.queued and self.has_credit():
+            messages.append(self.add(self.dequeue()))
+        if messages and not self.queued:
+            # A sender that is closing should not have to wait for a heartbeat to have its last messages confirmed.
+            messages.append([PING])
+        return messages
+
+    def count_pending(self) -> int:
+        """Return how many outgoing messages are not known to have arrived."""
+        return len(self.unconfirmed) + len(self.queued)
+
+    def adopt(self, earlier: HubSession) -> None:
+        """Take over the pending messages of an earlier session."""
+        for message in earlier.unconfirmed:
             self._sent_bytes += sum(map(len, message)) - COMMAND_BYTES + MESSAGE_OVERHEAD_BYTES
             self.unconfirmed.append(message)
+        self.queued = earlier.queued
+        self.queued_bytes = earlier.queued_bytes
+        self.release()
 
     def counters(self) -> bytes:
         return _COUNTERS.pack(self.received, self.read_bytes)

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
-from zmesh.patterns.hub.events import HubEvent, PeerMessage
+from zmesh.patterns.hub.events import PeerMessage
+from zmesh.patterns.hub.inbox import FairInbox
 from zmesh.patterns.hub.session import CREDIT_STEP_BYTES, HubSession, ReadMark
 from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
@@ -27,10 +27,28 @@ SOCKET: Final = "hub"
 
 # A bare DEALER knows no window, so its messages are dropped once the unread ones take this much memory.
 MAX_UNREAD_BYTES: Final = 256 * 1024 * 1024
+_TOO_MANY_UNREAD: Final = (
+    f"{MAX_UNREAD_BYTES // 2**20} MiB are unread: read faster, pass options={{zmq.RCVHWM: 0}} to keep all messages, or "
+    "use a HubPeer, which waits"
+)
+
+LINGER_ADVICE: Final = "pass options={zmq.LINGER: milliseconds} to wait longer"
 
 MAX_LISTED_NAMES: Final = 20
 
 Effects = Sequence[Effect[None]]
+
+
+class QueueLimits(NamedTuple):
+    """The user's high-water marks, in messages per peer. They can only raise the limits that are set in bytes."""
+
+    # This many messages are queued for a full receiver before ``send`` waits. It comes from ``zmq.SNDHWM``.
+    queued: float = 0
+    # This many unread messages are kept, whatever their size. It comes from ``zmq.RCVHWM``.
+    unread: float = 0
+
+
+DEFAULT_LIMITS: Final = QueueLimits()
 
 
 class TwoWayMachine(PatternMachine[None], ABC):
@@ -46,9 +64,12 @@ class TwoWayMachine(PatternMachine[None], ABC):
     is_two_way = True
     read_ahead = 256
 
-    def __init__(self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]) -> None:
-        self.inbox: deque[HubEvent | ReadMark] = deque()
+    def __init__(
+        self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes], limits: QueueLimits
+    ) -> None:
+        self.inbox = FairInbox()
         self.dropped = 0
+        self._limits = limits
         # The pulse has the heartbeat interval, and the timeout after which a silent peer is dead.
         self._pulse = setting("pulse", pulse, Pulse())
         # A peer sends its limit in this form when it connects. The hub refuses a limit that differs from its own.
@@ -59,19 +80,24 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self._log_at = -math.inf
 
     @abstractmethod
-    def accept(self, name: str, body: Frames) -> Frames:
-        """Accept the user's message to ``name``. Returns the frames to send, or none if it waits for a connection.
+    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+        """Accept the user's message to ``name``. Returns the frames to send, or none if it is queued.
 
-        Raises ``ReceiverFull`` if the sender must wait for ``may_send``.
+        Raises ``ReceiverFull`` if the sender must wait for ``may_send``. ``has_timeout`` says whether that wait would
+        have a limit.
         """
 
     @abstractmethod
-    def may_send(self, name: str) -> bool:
+    def may_send(self, name: str, has_timeout: bool = True) -> bool:
         """Whether a sender can stop waiting, because ``accept`` would not raise ``ReceiverFull``."""
 
     @abstractmethod
     def describe_full(self, name: str) -> str:
         """Explain why a sender has to wait."""
+
+    @abstractmethod
+    def _session_with(self, name: str) -> HubSession | None:
+        """Return the session with this receiver, if there is one."""
 
     @abstractmethod
     def grant(self, now: float, mark: ReadMark) -> Effects:
@@ -95,6 +121,19 @@ class TwoWayMachine(PatternMachine[None], ABC):
     def has_unread(self) -> bool:
         return bool(self.inbox)
 
+    def warn_of_wait(self, now: float, name: str, waited_s: float) -> Effects:
+        """Log that a sender is still waiting for ``name``, at most once per ``LOG_AGAIN_S`` for each receiver."""
+        session = self._session_with(name)
+        if session is not None and now >= session.warn_of_wait_at:
+            session.warn_of_wait_at = now + LOG_AGAIN_S
+            logger.warning(
+                "send() has waited for %g s, because %s. Pass options={zmq.SNDHWM: 0} to queue messages without a "
+                "limit, or send with timeout_s=0 to skip a full receiver",
+                waited_s,
+                self.describe_full(name),
+            )
+        return ()
+
     def drop(self, now: float, sender: str, reason: str) -> Effects:
         """Count and log a received message that the user will not get."""
         self.dropped += 1
@@ -109,18 +148,22 @@ class TwoWayMachine(PatternMachine[None], ABC):
         total_bytes = session.received_bytes + size_bytes
         if total_bytes >= session.mark_at_bytes:
             # The memory limit is checked only when a mark is due, so it can be exceeded slightly.
-            if session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES:
-                reason = f"{MAX_UNREAD_BYTES // 2**20} MiB are unread: read faster, or use a HubPeer, which waits"
-                return self.drop(now, session.name, reason)
+            is_full = session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES
+            if is_full and session.count_unread() > self._limits.unread:
+                session.dropped += 1
+                return self.drop(now, session.name, _TOO_MANY_UNREAD)
             session.mark_at_bytes = total_bytes + CREDIT_STEP_BYTES
-            self.inbox.append(ReadMark(session, total_bytes))
+            self.inbox.append(session.name, ReadMark(session, total_bytes, session.received - session.dropped))
         session.received_bytes = total_bytes
-        self.inbox.append(PeerMessage(session.name, body))
+        name = session.name
+        if name == self.inbox.only_name:
+            self.inbox.only_queue.append(PeerMessage(name, body))
+        else:
+            self.inbox.append(name, PeerMessage(name, body))
         return ()
 
     def _discard_unread(self) -> None:
-        unread = [entry for entry in self.inbox.copy() if type(entry) is PeerMessage]
-        self.inbox.clear()
+        unread = [entry for entry in self.inbox.take_all() if type(entry) is PeerMessage]
         if unread:
             senders = format_names({message.name for message in unread})
             logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
@@ -132,8 +175,8 @@ class TwoWayMachine(PatternMachine[None], ABC):
 
 
 def warn_of_unconfirmed(session: HubSession, reason: str) -> None:
-    if session.unconfirmed:
-        logger.warning("the last %d message(s) to %r may be lost: %s", len(session.unconfirmed), session.name, reason)
+    if session.count_pending():
+        logger.warning("the last %d message(s) to %r may be lost: %s", session.count_pending(), session.name, reason)
 
 
 def format_names(names: Iterable[str]) -> str:

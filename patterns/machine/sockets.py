@@ -92,6 +92,8 @@ class SocketConfig:
     send_buffer_bytes: int = 0
     # If true, the routing ids that this ROUTER receives carry the names of authenticated clients. See callers.py.
     puts_names_in_routing_ids: bool = False
+    # If true, this ROUTER's machine learns of a closed connection without sending to it. See connections/departures.py.
+    reports_departures: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):

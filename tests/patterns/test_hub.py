@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import re
 import signal
+import textwrap
 from contextlib import ExitStack
 from functools import partial
 
 import pytest
 import zmq
 
-from tests.patterns.peers import PATIENCE_MS, ROOT, end, free_endpoint, on_event_loop, start
+from tests.patterns.peers import PATIENCE_MS, ROOT, end, free_endpoint, on_event_loop, raw_socket, start
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, staged
 from tests.support.real_meshes import until
+from zmesh import patterns
 from zmesh.patterns import (
     Certificate,
     ConfigurationError,
@@ -24,11 +27,13 @@ from zmesh.patterns import (
     PeerLeft,
     PeerLost,
     PeerMessage,
+    PeerSilent,
     Pulse,
     Refused,
     RequestTimeout,
     UsageError,
 )
+from zmesh.patterns.hub import handles
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
 QUICK = Pulse(0.05, PATIENCE_S)
@@ -236,6 +241,7 @@ def test_a_replaced_peer_is_told_and_null_does_not_end_an_iteration():
         ({"name": "x" * 256}, "at most 255"),
         ({"name": "rover", "options": {zmq.ROUTING_ID: b"rover"}}, "manages zmq.ROUTING_ID"),
         ({"name": "rover", "max_frame_bytes": 100}, "at least 1024"),
+        ({"name": "rover", "options": {zmq.SNDHWM: -1}}, "zmq.SNDHWM=-1 must be a number of messages"),
     ],
 )
 def test_unusable_settings_are_rejected(settings, advice):
@@ -243,12 +249,144 @@ def test_unusable_settings_are_rejected(settings, advice):
         HubPeer(free_endpoint(), **settings)
 
 
+def test_unusable_settings_of_a_hub_are_rejected():
+    with pytest.raises(ConfigurationError, match="at least one endpoint"):
+        Hub([])
+    with pytest.raises(ConfigurationError, match="must be True or False"):
+        Hub(ANYWHERE, bare_heartbeats="no")
+
+
+def test_a_hub_listens_on_several_endpoints():
+    endpoints = ["inproc://hub", free_endpoint(), free_endpoint()]
+    with zmq.Context() as context, Hub(endpoints, pulse=CALM, context=context) as hub, ExitStack() as stack:
+        assert hub.endpoint() == endpoints[-1]
+        for endpoint in endpoints:
+            peer = stack.enter_context(HubPeer(endpoint, endpoint, pulse=CALM, context=context))
+            hub.wait(endpoint, timeout_s=PATIENCE_S)
+            hub.send(endpoint, b"welcome")
+            assert peer.receive(PATIENCE_S) == [b"welcome"]
+
+
+def test_the_example_in_the_docstring_survives_a_peer_that_has_left_again():
+    class VisitedHub(Hub):
+        def __iter__(self):
+            with HubPeer(self.endpoint(), "rover", options={zmq.LINGER: PATIENCE_MS}) as peer:
+                peer.send(b"only")
+            events = [self.receive(PATIENCE_S) for _ in range(3)]
+            assert events[::2] == [PeerJoined("rover"), PeerLeft("rover")]
+            return iter(events)
+
+    example = textwrap.dedent(Hub.__doc__.partition("Example::")[2]).replace("tcp://*:5555", ANYWHERE)
+    names = {name: getattr(patterns, name) for name in ("PeerJoined", "PeerLost")}
+    exec(example, names | {"Hub": VisitedHub, "contextlib": contextlib})  # noqa: S102  # The example is the project's own.
+
+
+@both_forms
+@on_event_loop
+async def test_a_send_that_waits_for_a_frozen_peer_returns_when_that_is_silent(is_async, tmp_path):
+    async with staged(is_async, tmp_path) as stage:
+        hub = await stage.open("Hub", ANYWHERE, pulse=Pulse(0.05, 0.3), options=QUIETLY)
+        # This peer's next heartbeat is so far away that it looks frozen.
+        peer = await stage.open("HubPeer", hub.endpoint(), "rover", pulse=Pulse(1000, 3000))
+        assert await stage.call(hub.receive) == PeerJoined("rover")
+        for number in range(10):
+            await stage.call(hub.send, "rover", b"%d" % number, bytes(2**20))
+        assert await stage.call(hub.receive) == PeerSilent("rover")
+        for number in range(10):
+            assert (await stage.call(peer.receive))[0] == b"%d" % number
+
+
+@both_forms
+@pytest.mark.parametrize("timeout_s", [None, PATIENCE_S])
+@on_event_loop
+async def test_a_long_send_warns_and_continues_to_wait(is_async, timeout_s, tmp_path, caplog, monkeypatch):
+    assert handles.LONG_SEND_S == 10
+    monkeypatch.setattr(handles, "LONG_SEND_S", 0.05)
+    async with staged(is_async, tmp_path) as stage:
+        hub = await stage.open("Hub", ANYWHERE)
+        peer = await stage.open("HubPeer", hub.endpoint(), "sensor")
+        assert await stage.call(hub.receive) == PeerJoined("sensor")
+        await stage.call(hub.send, "sensor", bytes(2**22))
+        waiting = stage.background(stage.call(partial(hub.send, "sensor", b"late", timeout_s=timeout_s)))
+        await until(lambda: "because 'sensor' has not read" in caplog.text, "the warning is logged")
+        assert "options={zmq.SNDHWM: 0}" in caplog.text
+        assert not waiting.done()
+        await stage.call(peer.receive)
+        assert await stage.call(peer.receive) == [b"late"]
+
+
+@both_forms
+@pytest.mark.parametrize("side", ["Hub", "HubPeer"])
+@on_event_loop
+async def test_sndhwm_lets_a_hub_send_all_tasks_before_it_collects_the_results(is_async, side, tmp_path):
+    # Each direction has room for 40 of these.
+    tasks = [[b"%d" % number, bytes(100_000)] for number in range(200)]
+    options = {side: {zmq.SNDHWM: 0}}
+
+    async def work():
+        for _ in tasks:
+            await stage.call(peer.send, *await stage.call(peer.receive))
+
+    async with staged(is_async, tmp_path) as stage:
+        hub = await stage.open("Hub", ANYWHERE, options=options.get("Hub"))
+        peer = await stage.open("HubPeer", hub.endpoint(), "worker", options=options.get("HubPeer"))
+        stage.background(work())
+        assert await stage.call(hub.receive) == PeerJoined("worker")
+        for task in tasks:
+            await stage.call(hub.send, "worker", *task)
+        assert [(await stage.call(hub.receive)).body for _ in tasks] == tasks
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, 4), ({zmq.RCVHWM: 0}, 10), ({zmq.RCVHWM: 7}, 7)])
+def test_rcvhwm_keeps_the_messages_of_a_fast_dealer(options, kept, monkeypatch):
+    monkeypatch.setattr("zmesh.patterns.hub.two_way.MAX_UNREAD_BYTES", 4 * 2**20)
+    with (
+        zmq.Context() as context,
+        Hub("inproc://hub", pulse=CALM, options=options, context=context) as hub,
+        raw_socket(zmq.DEALER, connect="inproc://hub", context=context) as dealer,
+    ):
+        for _ in range(10):
+            dealer.send(bytes(2**20))
+        with pytest.raises(RequestTimeout):
+            hub.wait("nobody", timeout_s=0)
+        assert sum(isinstance(event, PeerMessage) for event in iter(partial(hub.receive, 0), None)) == kept
+        assert hub.dropped() == 10 - kept
+
+
+def examples_of_the_page(endpoint):
+    page = re.sub(r"tcp://[\d.*]+:5555", endpoint, (ROOT / "docs/patterns/hub.md").read_text(encoding="utf-8"))
+    return re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+
+
+def test_the_first_example_of_the_page_serves_dealer_and_req_sockets():
+    endpoint = free_endpoint()
+    with ExitStack() as stack:
+        stack.callback(end, start(examples_of_the_page(endpoint)[0]))
+        for kind in (zmq.DEALER, zmq.REQ):
+            socket = stack.enter_context(raw_socket(kind, connect=endpoint))
+            socket.send(b"hello")
+            assert socket.recv_multipart() == [b"hello"]
+
+
+def test_the_last_example_of_the_page_sends_to_all_peers_without_waiting_for_a_full_one():
+    example = compile(examples_of_the_page("")[-1], "hub.md", "exec")
+    with (
+        Hub(ANYWHERE, pulse=CALM, options=QUIETLY) as hub,
+        HubPeer(hub.endpoint(), "display", pulse=CALM) as display,
+        HubPeer(hub.endpoint(), "sensor", pulse=CALM),
+    ):
+        hub.wait("display", "sensor", timeout_s=PATIENCE_S)
+        hub.send("sensor", bytes(2**22))
+        for _ in range(3):
+            exec(example, {"hub": hub, "status": b"running"})  # noqa: S102  # The example is the project's own.
+            assert display.receive(PATIENCE_S) == [b"running"]
+
+
 @pytest.mark.slow
 def test_the_hub_of_the_page_commands_three_robots_and_notices_a_power_loss(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
-    page = re.sub(r"tcp://[\d.*]+:5555", free_endpoint(), (ROOT / "docs/patterns/hub.md").read_text(encoding="utf-8"))
-    keys, robot, bare, commander = re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    _, keys, robot, bare, commander, _ = examples_of_the_page(free_endpoint())
     with ExitStack() as stack:
 
         def run(*arguments):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 
@@ -11,7 +12,7 @@ from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSile
 from zmesh.patterns.hub.hub_machine import HubMachine
 from zmesh.patterns.hub.peer_machine import HubPeerMachine
 from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark, ReceiverFull
-from zmesh.patterns.hub.two_way import SOCKET
+from zmesh.patterns.hub.two_way import DEFAULT_LIMITS, SOCKET, QueueLimits
 from zmesh.patterns.machine.protocol import ReopenSocket, SendMessage
 
 pytestmark = pytest.mark.computes
@@ -22,7 +23,8 @@ MEBIBYTE = bytes(2**20)
 class Pair:
     """A hub and the peer "rover". As in ZeroMQ, each connection has its own routing id, and delivers in order."""
 
-    def __init__(self, seed=0):
+    def __init__(self, seed=0, limits=DEFAULT_LIMITS):
+        self.limits = limits
         self.chance = random.Random(seed)
         self.now = 0.0
         self.is_cut = False
@@ -30,13 +32,13 @@ class Pair:
         self.start_peer()
 
     def start_hub(self):
-        self.hub = HubMachine(None, -1, self.chance.randbytes, authenticates=False)
+        self.hub = HubMachine(None, -1, self.chance.randbytes, self.limits, authenticates=False)
         self.hub.start(self.now)
         self.reconnect()
 
     def start_peer(self, max_frame_bytes=-1):
         self.reconnect()
-        self.peer = HubPeerMachine(b"rover", None, max_frame_bytes, self.chance.randbytes)
+        self.peer = HubPeerMachine(b"rover", None, max_frame_bytes, self.chance.randbytes, self.limits)
         self.perform(self.peer, self.peer.start(self.now))
 
     def reconnect(self):
@@ -56,8 +58,8 @@ class Pair:
                 machine.unroutable(self.now, SOCKET, effect.frames[0])
                 machine.unsent(self.now, SOCKET, effect.frames)
 
-    def send(self, machine, *body):
-        if frames := machine.accept("rover", body):
+    def send(self, machine, *body, has_timeout=True):
+        if frames := machine.accept("rover", body, has_timeout):
             self.perform(machine, [SendMessage(SOCKET, frames)])
 
     def deliver(self, machine):
@@ -217,6 +219,158 @@ def test_the_unread_messages_of_a_bare_dealer_are_limited_and_drops_are_counted(
         assert pair.read(pair.hub).count(PeerMessage("drone", [MEBIBYTE])) == 256
         assert pair.hub.dropped == rounds * 44
     assert caplog.text.count("256 MiB are unread") == 1
+
+
+@pytest.mark.parametrize(("limit", "kept"), [(10, 256), (280, 280), (math.inf, 300)])
+def test_rcvhwm_keeps_more_unread_messages_of_a_bare_dealer(limit, kept, caplog):
+    pair = Pair(limits=QueueLimits(unread=limit))
+    for _ in range(2):
+        for _ in range(300):
+            pair.hub.receive(pair.now, SOCKET, [b"drone", MEBIBYTE])
+        assert pair.read(pair.hub).count(PeerMessage("drone", [MEBIBYTE])) == kept
+    assert ("options={zmq.RCVHWM: 0}" in caplog.text) == (kept < 300)
+
+
+def count_accepted(pair, machine, frame, has_timeout):
+    """Send numbered messages until the sender would have to wait."""
+    count = 0
+    while machine.may_send("rover", has_timeout):
+        assert count < 10_000
+        pair.send(machine, b"%d" % count, frame, has_timeout=has_timeout)
+        count += 1
+    with pytest.raises(ReceiverFull):
+        pair.send(machine, frame, has_timeout=has_timeout)
+    return count
+
+
+def read_numbers(pair, machine, seconds):
+    numbers = []
+    for _ in range(seconds):
+        pair.run(1)
+        numbers += [int(event.body[0]) for event in pair.read(machine) if isinstance(event, PeerMessage)]
+    return numbers
+
+
+@pytest.mark.parametrize(("frame", "window", "more"), [(b"", 1024, 4093), (MEBIBYTE, 4, 16)], ids=["small", "large"])
+def test_a_send_without_a_timeout_stops_waiting_when_its_peer_is_silent(pair, frame, window, more):
+    for _ in range(2):
+        pair.is_cut = True
+        assert count_accepted(pair, pair.hub, frame, has_timeout=False) == window
+        pair.run(3)
+        assert count_accepted(pair, pair.hub, frame, has_timeout=True) == 0
+        assert count_accepted(pair, pair.hub, frame, has_timeout=False) == more
+        assert pair.read(pair.hub) == [PeerSilent("rover")]
+        pair.is_cut = False
+        assert read_numbers(pair, pair.peer, 15) == [*range(window), *range(more)]
+        assert pair.hub.is_flushed()
+        pair.start_peer()
+        pair.run(1)
+        pair.read(pair.hub)
+
+
+@pytest.mark.parametrize("limit", [1, 7, 30])
+def test_sndhwm_queues_that_many_messages_for_a_full_receiver(limit):
+    pair = Pair(limits=QueueLimits(queued=limit))
+    pair.run(1)
+    for sender, receiver in [(pair.hub, pair.peer), (pair.peer, pair.hub)]:
+        assert count_accepted(pair, sender, MEBIBYTE, has_timeout=True) == 4 + limit
+        pair.run(2)
+        assert not sender.is_flushed()
+        assert read_numbers(pair, receiver, 1) == [0, 1, 2, 3]
+        assert read_numbers(pair, receiver, 10) == list(range(4, 4 + limit))
+        assert sender.is_flushed()
+
+
+def test_queued_messages_arrive_once_and_in_order_across_reconnects():
+    for seed in range(20):
+        pair = Pair(seed, QueueLimits(queued=math.inf))
+        pair.deliver(pair.hub)
+        sent = {pair.hub: 0, pair.peer: 0}
+        received = {pair.hub: [], pair.peer: []}
+        for _ in range(300):
+            machine = pair.chance.choice([pair.hub, pair.peer])
+            draw = pair.chance.random()
+            if draw < 0.03:
+                pair.reconnect()
+            elif draw < 0.35:
+                pair.send(machine, b"%d" % sent[machine], MEBIBYTE)
+                sent[machine] += 1
+            elif draw < 0.4:
+                received[machine] += read_numbers(pair, machine, 1)
+            else:
+                pair.deliver(machine)
+        assert received[pair.hub] + read_numbers(pair, pair.hub, 30) == list(range(sent[pair.peer]))
+        assert received[pair.peer] + read_numbers(pair, pair.peer, 30) == list(range(sent[pair.hub]))
+
+
+def test_queued_messages_go_to_a_restarted_hub_or_count_as_lost(caplog):
+    pair = Pair(limits=QueueLimits(queued=6))
+    pair.run(1)
+    assert count_accepted(pair, pair.peer, MEBIBYTE, has_timeout=True) == 10
+    pair.start_hub()
+    assert read_numbers(pair, pair.hub, 10) == list(range(10))
+    assert count_accepted(pair, pair.hub, MEBIBYTE, has_timeout=True) == 10
+    pair.run(2)
+    pair.start_peer()
+    pair.run(1)
+    assert pair.read(pair.hub) == [PeerLeft("rover", unconfirmed=6), PeerJoined("rover")]
+    assert "the last 6 message(s) to 'rover' may be lost" in caplog.text
+
+
+def test_a_full_bare_dealer_gets_its_queued_messages_in_order():
+    for seed in range(20):
+        chance = random.Random(seed)
+        hub = HubMachine(None, -1, chance.randbytes, QueueLimits(queued=math.inf), authenticates=False)
+        hub.receive(0, SOCKET, [b"drone", b""])
+        arrived = []
+        for step in range(400):
+            now = step / 300
+            if step < 200 and step % 10:
+                effects = [SendMessage(SOCKET, hub.accept("drone", [b"%d" % step]))]
+            else:
+                effects = hub.handle_timeout(now)
+            for effect in effects:
+                if effect.frames and chance.random() < 0.2:
+                    hub.unsent(now, SOCKET, effect.frames)
+                elif effect.frames:
+                    arrived.append(int(effect.frames[1]))
+        assert arrived == [step for step in range(200) if step % 10]
+        assert hub.next_deadline() == math.inf
+
+
+def test_a_long_wait_is_logged_once_per_minute_for_each_peer(pair, caplog):
+    pair.hub.receive(0, SOCKET, [b"drone", b""])
+    for now in range(0, 100, 10):
+        for name in ("rover", "drone", "unknown"):
+            pair.hub.warn_of_wait(now, name, 10)
+    assert [caplog.text.count(f"because {name!r} has not read") for name in ("rover", "drone", "unknown")] == [2, 2, 0]
+
+
+@pytest.mark.parametrize("backlog", [1, 10, 5000])
+def test_messages_and_silence_do_not_wait_behind_the_backlog_of_another_peer(pair, backlog):
+    for number in range(backlog):
+        pair.hub.receive(pair.now, SOCKET, [b"drone", b"%d" % number])
+    pair.send(pair.peer, b"alarm")
+    pair.run(0.25)
+    pair.is_cut = True
+    pair.run(3)
+    events = pair.read(pair.hub)
+    assert PeerMessage("rover", [b"alarm"]) in events[:2]
+    assert PeerSilent("rover") in events[2:4]
+    lines = [PeerMessage("drone", [b"%d" % number]) for number in range(backlog)]
+    assert [event for event in events if event.name == "drone"] == [PeerJoined("drone"), *lines, PeerSilent("drone")]
+
+
+def test_a_bare_peer_without_heartbeats_is_never_silent_until_it_sends_one():
+    hub = HubMachine(None, -1, random.randbytes, authenticates=False, bare_heartbeats=False)
+    hub.start(0)
+    hub.receive(0, SOCKET, [b"worker", b"ready"])
+    hub.receive(0, SOCKET, [b"drone", b""])
+    for now in range(1, 10):
+        assert list(hub.handle_timeout(now)) == [SendMessage(SOCKET, (b"drone", b""))]
+    assert hub.present() == ["worker"]
+    hub.unsent(10, SOCKET, hub.accept("worker", [b""]))
+    assert SendMessage(SOCKET, (b"worker", b"")) in hub.handle_timeout(11)
 
 
 def test_both_machines_survive_garbage():

@@ -4,6 +4,8 @@ pattern_socket.py  ``PatternSocket`` wraps one ZeroMQ socket, and uses the modul
 traffic.py         detects a large message in transit, so that a slow link does not look like a dead peer
 monitor.py         records the last fault of each connection, for timeout errors and for the log
 stalls.py          tells a slow reader from an unreachable host, and decides when to close its connection
+departures.py      finds the peers of a ROUTER whose connections have closed, without sending to them
+duplicate_ids.py   warns of two peers with one routing id
 losses.py          counts the queued messages that are lost with a connection
 publishers.py      warns of the messages that a publisher loses when it closes, or while it reconnects
 send_buffer.py     holds the parts of a streamed reply that exceed ZeroMQ's queue

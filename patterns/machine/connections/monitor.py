@@ -21,6 +21,7 @@ from typing import Final
 import zmq
 
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.frames import POLLIN
 from zmesh.patterns.machine.sockets import Context, Socket
 
 logger = logging.getLogger("zmesh.patterns")
@@ -236,7 +237,7 @@ class SocketMonitor:
 
     def events(self) -> Iterator[tuple[str, int, int]]:
         """Yield the endpoint, the kind and the value of each event since the last call."""
-        while int(self._reader.get(zmq.EVENTS)) & int(zmq.POLLIN):
+        while int(self._reader.get(zmq.EVENTS)) & POLLIN:
             frames = self._reader.recv_multipart()
             if len(frames) == 2:  # Ctrl-C may have interrupted the previous call between an event's two frames.
                 event, value = _EVENT.unpack(frames[0])

@@ -16,15 +16,16 @@ from typing import Any, Final
 
 import zmq
 
-from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE, IgnoredPeers
 from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
+from zmesh.patterns.machine.connections.departures import DepartureTracker
+from zmesh.patterns.machine.connections.duplicate_ids import DuplicateIdWarner
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
 from zmesh.patterns.machine.connections.publishers import LingerWatch, OutageWarner
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
-from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
+from zmesh.patterns.machine.connections.traffic import PeerMeters
 from zmesh.patterns.machine.frames import (
     EVENTS,
     MAX_FRAME_BYTES,
@@ -39,33 +40,6 @@ from zmesh.patterns.machine.settings import endpoints_of, topics_of
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, SocketConfig
 
 WARNING_INTERVAL_S: Final = 60.0
-
-
-class _DuplicateIdWarner:
-    """Warns of peers whose routing id is already taken, because a ROUTER silently ignores their messages."""
-
-    def __init__(self, config: SocketConfig) -> None:
-        self._bind = config.bind
-        self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in (config.options or {}))
-        self._quiet_until = 0.0
-
-    def accepted(self, descriptor: int) -> None:
-        self._ignored.accepted(descriptor)
-
-    def closed(self, descriptor: int) -> None:
-        self._ignored.closed(descriptor)
-
-    def check(self, recent_senders: dict[bytes, int]) -> None:
-        """Log a warning if some peer sends messages that the ROUTER never delivers."""
-        for routing_id, descriptor in recent_senders.items():
-            self._ignored.heard(descriptor, routing_id)
-        now = time.monotonic()
-        if now < self._quiet_until:
-            return
-        has_ignored_peer = self._ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read())
-        if has_ignored_peer:
-            self._quiet_until = now + WARNING_INTERVAL_S
-            logger.warning("a peer of %s gets no replies, %s", ", ".join(endpoints_of(self._bind)), ROUTING_ID_ADVICE)
 
 
 class PatternSocket:
@@ -112,6 +86,8 @@ class PatternSocket:
         self._stall_detector: StallDetector | None = None
         # The loss counter counts the messages that a PUSH socket loses with a connection.
         self._loss_counter: LossCounter | None = None
+        # The departure tracker finds the peers of a ROUTER whose connections have closed.
+        self._departures: DepartureTracker | None = None
 
         # The backlog holds the messages that arrive between a blocking driver's calls.
         self._backlog: Backlog | None = None
@@ -123,11 +99,11 @@ class PatternSocket:
         self._linger_watch: LingerWatch | None = None
         self._outage_warner: OutageWarner | None = None
 
-        self._duplicate_ids: _DuplicateIdWarner | None = None
+        self._duplicate_ids: DuplicateIdWarner | None = None
         # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
         listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
         if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
-            self._duplicate_ids = _DuplicateIdWarner(config)
+            self._duplicate_ids = DuplicateIdWarner(config)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -149,7 +125,8 @@ class PatternSocket:
         wants_stall_detector = needs_stall_limit and reports_unanswered_probes()
         has_outgoing_connections = any(not status.endpoint.startswith("inproc:") for status in self._endpoint_statuses)
 
-        if self._duplicate_ids is not None or wants_stall_detector or has_outgoing_connections:
+        watches_peers = self._duplicate_ids is not None or config.reports_departures
+        if watches_peers or wants_stall_detector or has_outgoing_connections:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
         if config.publishes and any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind)):
@@ -180,7 +157,14 @@ class PatternSocket:
     def _prepare_receiving(self) -> None:
         if self._machine.metered_peers(self.name) is not None:
             self._peer_meters = PeerMeters()
-        self.receive = self._new_receiver()
+        # For the meters, receiving records each sender's routing id and file descriptor in this dict.
+        recent_senders = None if self._peer_meters is None else self._peer_meters.seen
+        if self.config.reports_departures and recent_senders is not None:
+            on_new_sender = None if self._duplicate_ids is None else self._duplicate_ids.heard
+            self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders, on_new_sender)
+            self.receive = self._departures.receive
+        else:
+            self.receive = self._new_receiver(recent_senders)
         self._receive_from_socket = self.receive
         self.wants_next_message = True
         # A user who sets ``RCVHWM`` has chosen the queue's limit, so no backlog is added to it.
@@ -191,11 +175,9 @@ class PatternSocket:
         elif self._machine.applies_backpressure:
             self.receive = self._receive_unless_full
 
-    def _new_receiver(self) -> Callable[[int], list[bytes]]:
+    def _new_receiver(self, recent_senders: dict[bytes, int] | None) -> Callable[[int], list[bytes]]:
         """Return the fastest receive function that provides all that this socket needs."""
         config = self.config
-        # For the meters, the function records each sender's routing id and file descriptor in this dict.
-        recent_senders = None if self._peer_meters is None else self._peer_meters.seen
         # A *named* routing id also carries the name of the key that its sender has authenticated with.
         is_named = config.puts_names_in_routing_ids and config.authenticates
         needs_sender = is_named or recent_senders is not None
@@ -248,7 +230,7 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
-            for observer in (self._duplicate_ids, self._stall_detector, self._loss_counter):
+            for observer in (self._duplicate_ids, self._stall_detector, self._loss_counter, self._departures):
                 if observer is None:
                     continue
                 if event == zmq.Event.ACCEPTED:
@@ -306,6 +288,9 @@ class PatternSocket:
     def sample(self) -> list[Progress]:
         """Do the periodic upkeep of the connections, and return the progress of large messages since the last call."""
         self._maintain_connections()
+        if self._departures is not None:
+            for routing_id in self._departures.take_departed():
+                self._machine.unroutable(time.monotonic(), self.name, routing_id)
         if self._peer_meters is not None:
             if self._duplicate_ids is not None:
                 self._duplicate_ids.check(self._peer_meters.seen)
