@@ -724,7 +724,7 @@ class Publisher:
 
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
         topics_due = min(self._awaiting_acks.values(), default=inf)
-        return min(topics_due, history_due, throttles_due, incidents_due)
+        return min(topics_due, history_due, throttles_due, incidents_due, self._throttles.wait_warnings.tick(now))
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""

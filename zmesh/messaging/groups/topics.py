@@ -859,6 +859,7 @@ class PublishedTopic(SendQueue):
         self.update_room()
 
     def credit_wanted(self) -> None:
+        self._parts.throttles.wait_warnings.watch(self)
         if self.machine.room_bytes <= 0:
             self.request_positions()
 
@@ -878,6 +879,20 @@ class PublishedTopic(SendQueue):
     @property
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
+
+    def blocking_nodes(self) -> list[str]:
+        """Return the nodes, which may include this one, whose subscribers leave no room for publishing.
+
+        Nodes on which a subscriber has asked for that, with ``Overflow.BLOCK``, are left out.
+        """
+        nodes = self._parts.throttles.blocking_nodes(self.origin.group)
+        if self.is_waiting_for_peers:
+            slow = self.machine.slow_subscribers()
+            nodes += [node_id for node_id in self.machine.awaited() if node_id in slow]
+        if self._local_backlog_bytes >= self._runtime.window_bytes > self.undelivered_bytes:
+            nodes.append(self._runtime.node_id)
+        by_choice = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
+        return [node_id for node_id in nodes if node_id not in by_choice]
 
     def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
         return self.is_held_up(credit, now, BEHIND_S)

@@ -207,6 +207,8 @@ class ThrottleRequest(Struct, array_like=True, frozen=True, gc=False, tag=12):
     subscriber: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
     backlog_bytes: _Number
     allowance_bytes: _Number | None
+    # The agent has reached its limit of memory, so the throttle holds even without a grant. Nodes of 0.9 ignore this.
+    is_full: bool = False
 
 
 class ThrottleGrant(Struct, array_like=True, frozen=True, gc=False, tag=13):
@@ -230,6 +232,8 @@ class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
 
     group: _Group | None
     backlog_bytes: _Number | None
+    # This describes the subscriber with the largest backlog, for a warning. Nodes of 0.9 omit it.
+    slowest: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)] = ""
 
 
 class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):

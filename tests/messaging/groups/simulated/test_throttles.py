@@ -385,14 +385,14 @@ async def test_a_hung_subscriber_stalls_no_call_for_much_more_than_five_seconds(
 @directed
 async def test_the_only_subscriber_misses_nothing_of_its_own_node(mesh):
     (a,) = await nodes(mesh, "a")
-    reader = await Reader(20).as_function(a)
-    writer = Writer(a, 400)
-    await asyncio.sleep(19)
-    assert 16 * WINDOW <= writer.sent * ROW_BYTES < 18 * WINDOW
+    reader = await Reader(30).as_function(a)
+    writer = Writer(a, 600)
+    await asyncio.sleep(29)
+    assert 27 * WINDOW <= writer.sent * ROW_BYTES < 33 * WINDOW
     assert len(warnings(mesh)) == 1
     reader.seconds = 0
     await finished(reader)
-    assert reader.got == list(range(400))
+    assert reader.got == list(range(600))
 
 
 async def reader_with_known_pace(mesh, form, places="ab"):

@@ -6,6 +6,7 @@
 - ``slow_consumers``: keeps one stalled agent from blocking a group.
 - ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.
 - ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.
+- ``wait_warnings``: names a subscriber that holds publishers back for long.
 - ``busy_notices``: reports the progress of handlers that block the event loop.
 - ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
 - ``linger``: how long a leaving node waits for subscribers that are cut off.

@@ -149,6 +149,7 @@ class CyclicPublishers:
     def _protect_from_skipping(self, consumer: Consumer) -> None:
         """Keep an agent from being skipped as stalled during the limited time that its handler waits here."""
         consumer.progress_at = consumer.worked_at = self._runtime.clock()
+        consumer.excuse_until(consumer.worked_at)
 
     def _return_credit_to_peers(self, consumer: Consumer, topic: PublishedTopic) -> None:
         """Return credit early to the other nodes that both publish and receive this topic."""

@@ -13,6 +13,9 @@ An agent that does not keep up passes through these stages:
    *skipped*: it misses the messages that do not fit into its buffer.
 4. When it has handled most of its backlog, it is told what it has missed, and the mark is removed.
 
+A backlog that is spread over many topics or publishers fills none of their windows. So an agent also has one limit of
+memory. There it is *full*: it stops all its publishers, and reaches stage 2 after ``HOLD_UP_S``.
+
 A subscription with ``Overflow.BLOCK`` never gets beyond stage 2, although the agent's other subscriptions may.
 """
 
@@ -42,15 +45,23 @@ CHECK_INTERVAL_S: Final = 0.25
 # At most this many gaps are stored for a slow agent. A gap is a range of messages that the agent missed from one
 # publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
-# If a stuck agent is the only receiver of a publisher on its own node, it is not skipped. Instead, the publisher may
-# continue until the agent's backlog has this many windows, and then has to wait.
-MAX_STALLED_WINDOWS: Final = 16
+# An agent is *full* once its backlog takes this many windows of memory, on all topics and from all publishers together.
+# It stays so until it has freed a window.
+MAX_MEMORY_WINDOWS: Final = 32
+# Each waiting message and each batch of them needs about this much memory, beyond its size on the wire. A batch of
+# several messages also has the iterators that create them.
+MESSAGE_MEMORY_BYTES: Final = 40
+BATCH_MEMORY_BYTES: Final = 540
+ITERATORS_MEMORY_BYTES: Final = 1100
 # Some handlers are always slow. So an agent counts as working until a message takes this many times as long as its
 # slowest recent one.
 PACE_TOLERANCE: Final = 2
 # That allowance has a limit, because one long pause, such as at a breakpoint, looks like a slow message.
 MAX_MESSAGE_S: Final = 300.0
-REMEDIES: Final = "give it a queue= of its own if it needs every event, or newest=True if it needs only the latest"
+REMEDIES: Final = (
+    "give it overflow=Overflow.BLOCK or a queue= of its own if it needs every event, newest=True if it needs only the "
+    "latest, or overflow=Overflow.DROP_OLDEST if it may miss some; or publish with topic(..., wait=False)"
+)
 
 
 class GroupSource(Protocol):
@@ -181,6 +192,9 @@ class Consumer:
         self.oldest_credit_since = 0.0
         self._oldest_credit: ConsumerCredit | None = None
 
+        # The agent has been full since this time, not counting excused time. The value is infinity if it is not full.
+        self.full_since = inf
+
         # -- while it is marked as slow
         self.is_slow = False
         # Recovery is measured against the backlog that the agent had when it was marked.
@@ -195,6 +209,14 @@ class Consumer:
         if group is None:
             return False
         return group in self.blocked_groups or any(covers(blocked, group) for blocked in self.blocked_groups)
+
+    @property
+    def is_full(self) -> bool:
+        return self.full_since != inf
+
+    def excuse_until(self, at: float) -> None:
+        """Do not count the time before ``at`` as a stall of a full agent."""
+        self.full_since = max(self.full_since, at)
 
     def record_work(self, now: float) -> None:
         """Record that the agent, which had a backlog, has finished a message."""
@@ -273,13 +295,14 @@ class SlowConsumers:
         # it grows too, and still ends a second before they give up.
         self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
         self._buffer_bytes = ROOM_WINDOWS * runtime.window_bytes
+        self._window_bytes = runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
         # The messages of queue groups use no credit of a topic, so their members' mailboxes are timed instead.
         self._mailbox_timers: dict[int, _BacklogTimer] = {}
         # This ordered set has the consumers that are holding unhandled messages, or were at the last check.
         self.holding: dict[Consumer, None] = {}
         self._check_at = 0.0
-        # These are called with the time, after each periodic check.
+        # These are called with the time, after each periodic check, and when an agent has become full.
         self.on_checked: list[Callable[[float], None]] = []
 
     # -- delivering messages -------------------------------------------------------------------------------------------
@@ -300,7 +323,7 @@ class SlowConsumers:
         if not consumer.is_slow or consumer.blocks(source.origin.group):
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
         # Once a slow consumer has missed messages, its buffer counts as full until the gaps have been reported.
-        if consumer.gaps or consumer.held_bytes >= self._buffer_bytes:
+        if consumer.gaps or consumer.held_bytes >= self._buffer_bytes or consumer.is_full:
             if not urgent_bytes or consumer.urgent_bytes >= URGENT_BYTES:
                 return None
             consumer.urgent_bytes += urgent_bytes
@@ -319,12 +342,30 @@ class SlowConsumers:
             consumer.progress_at = consumer.message_began_at = self._runtime.clock()
         credit.size += size
         consumer.held_bytes += size
+        # A flood can exceed the limit many times over before the next periodic check.
+        if consumer.held_bytes >= self._window_bytes and not consumer.is_full:
+            self._check_memory(consumer)
         if source is None:
             return 0
         if credit.size and source not in consumer.credits_held:
             credit.since = self._runtime.clock()
             consumer.credits_held[source] = credit
         return size
+
+    def _check_memory(self, consumer: Consumer) -> None:
+        """Update whether an agent is full."""
+        memory_bytes = consumer.held_bytes
+        mailbox = self._mailboxes.get(consumer.agent_id)
+        if mailbox is not None and memory_bytes:
+            messages = mailbox.backlog.load
+            batches = len(mailbox.backlog)
+            memory_bytes += messages * MESSAGE_MEMORY_BYTES + batches * BATCH_MEMORY_BYTES
+            memory_bytes += min(batches, messages - batches) * ITERATORS_MEMORY_BYTES
+        if memory_bytes < (MAX_MEMORY_WINDOWS - 1) * self._window_bytes:
+            consumer.full_since = inf
+        elif memory_bytes >= MAX_MEMORY_WINDOWS * self._window_bytes and not consumer.is_full:
+            consumer.full_since = self._runtime.clock()
+            self._runtime.loop.call_soon(self._notify_checked, consumer.full_since)
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
         """Record that a slow consumer has missed ``count`` messages, starting at sequence number ``first``."""
@@ -393,6 +434,13 @@ class SlowConsumers:
             return mailbox.subscriber
         return f"agent {agent_id}"
 
+    def describe_slowest(self, agent_ids: list[int]) -> str:
+        """Name the agent with the largest backlog among those that publishers wait for. Returns "" if there is none."""
+        consumers = (self._consumers.get(agent_id) for agent_id in agent_ids)
+        awaited = [consumer for consumer in consumers if consumer is not None and consumer.credits_held]
+        slowest = max(awaited, key=lambda consumer: consumer.held_bytes, default=None)
+        return "" if slowest is None else self.describe(slowest.agent_id)
+
     def is_behind(self, agent_id: int) -> bool:
         """Whether an agent is marked as slow, or has had a backlog from one publisher for at least ``BEHIND_S``."""
         consumer = self._consumers.get(agent_id)
@@ -418,20 +466,26 @@ class SlowConsumers:
         self._check_at = now + CHECK_INTERVAL_S
         for consumer in list(self.holding):
             consumer.measure(now)
+            self._check_memory(consumer)
             if consumer.is_slow:
                 self._check_recovery(consumer)
             # The consumer may have just recovered.
             if not consumer.is_slow:
                 self._check_for_stall(consumer, now)
+        self._notify_checked(now)
+        return self._check_at if self.holding else inf
+
+    def _notify_checked(self, now: float) -> None:
         for callback in self.on_checked:
             callback(now)
-        return self._check_at if self.holding else inf
 
     def _check_for_stall(self, consumer: Consumer, now: float) -> None:
         """Deal with an agent that is stalling a publisher, or end its incident if it has recovered."""
-        credits_held = consumer.credits_held.items()
+        stalls_all = now - consumer.full_since >= self._wait_s
         stalled_sources = [
-            (source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)
+            (source, credit)
+            for source, credit in consumer.credits_held.items()
+            if stalls_all or source.is_held_up(credit, now, self._wait_s)
         ]
         if not consumer.held_bytes:
             self.holding.pop(consumer, None)
@@ -453,7 +507,7 @@ class SlowConsumers:
         stalled_sources = [pair for pair in stalled_sources if not consumer.blocks(pair[0].origin.group)]
         if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
             self._mark_as_slow(consumer)
-        elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
+        elif not consumer.is_full:
             # The agent is the only receiver, so let its backlog grow instead of skipping it. Only local publishers need
             # this, because those on other nodes stop waiting by themselves.
             for source, credit in stalled_sources:
@@ -464,6 +518,8 @@ class SlowConsumers:
         """Whether an agent is marked as slow if it stalls this source."""
         if consumer.blocks(source.origin.group):
             return False
+        if consumer.is_full and source.origin.node_id != self._runtime.node_id:
+            return True
         delays_others = source.serves_other_nodes or self._receivers(topic) > 1
         return delays_others or not consumer.may_stall_publishers
 

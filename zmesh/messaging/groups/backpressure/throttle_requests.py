@@ -13,6 +13,8 @@ An agent's *backlog* is the bytes that it has received but not handled, ``Consum
 4. Each further progress earns another allowance, until the backlog is small and ``update`` ends the throttle.
 
 After ``LAG_LIMIT_S`` without progress, the publisher stops waiting. An agent that nobody waits for is being *skipped*.
+
+An agent that is *full*, because it has reached its limit of memory, throttles all its publishers even without progress.
 """
 
 from __future__ import annotations
@@ -82,6 +84,8 @@ class _AgentThrottles:
         publisher_waits_since = now - BEHIND_S
         self.counts_work_after = publisher_waits_since + WORK_NOTICED_WITHIN_S
         self._reported_bytes = consumer.released_bytes
+        # The publishers were last told that the agent is full.
+        self.is_full = False
 
     def take_allowance(self) -> int:
         """Count the agent's progress as reported, and return how many bytes each target may publish in return.
@@ -134,15 +138,28 @@ class ThrottleRequests:
             self._add_targets(consumer, now)
         for agent_id, agent in list(self._throttling_agents.items()):
             consumer = agent.consumer
-            if consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2:
+            has_caught_up = consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2
+            is_given_up = agent.is_full and consumer.is_slow
+            agent.is_full = consumer.is_full and not consumer.is_slow
+            if has_caught_up or is_given_up:
                 del self._throttling_agents[agent_id]
                 self._send(agent, allowance_bytes=None)
-            elif consumer.worked_at > agent.counts_work_after and agent.targets:
+            elif (agent.is_full or consumer.worked_at > agent.counts_work_after) and agent.targets:
                 self._send(agent, agent.take_allowance())
+                if agent.is_full and not self._is_refused_by_peer(agent, now):
+                    consumer.excuse_until(consumer.worked_at)
             elif consumer.blocked_groups:
                 # An agent with ``Overflow.BLOCK`` gets its throttles even without progress, to limit its backlog.
                 due = (target for target, granted_at in agent.targets.items() if now - granted_at >= BEHIND_S)
                 self._send(agent, allowance_bytes=0, only=[target for target in due if consumer.blocks(target.group)])
+
+    def _is_refused_by_peer(self, agent: _AgentThrottles, now: float) -> bool:
+        """Whether another node withholds a grant. A publisher on this node always waits for an agent that works."""
+        return any(
+            now - granted_at >= LAG_LIMIT_S
+            for target, granted_at in agent.targets.items()
+            if target.node_id != self._runtime.node_id and target.node_id not in self._away
+        )
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
         """Begin to throttle the publishers that an agent is blocking, or whose messages it is missing."""
@@ -150,11 +167,11 @@ class ThrottleRequests:
         # The keys are the sources of the backlog, such as a peer's topic. Each value is the part from that source.
         credits_held = consumer.credits_held
         origins_with_missed_messages = consumer.gaps
-        if consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
+        if consumer.is_full or consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
             # The backlog as a whole is over its limit. Throttle all publishers, until it is at half of that limit.
             all_origins = [*(source.origin for source in credits_held), *origins_with_missed_messages]
             targets = self._targets_covering(consumer, all_origins)
-            wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
+            wanted_bytes = min(consumer.held_bytes, MAX_BACKLOG_WINDOWS * window_bytes) // 2
         else:
             # Throttle the publishers that are blocked. If the agent's pace is low, also throttle those that would be
             # blocked in ``BEHIND_S``, because an outage until then would make it miss messages.
@@ -193,7 +210,9 @@ class ThrottleRequests:
                 continue
             if target.node_id in self._away and allowance_bytes is not None:
                 continue
-            request = ThrottleRequest(target.group, consumer.agent_id, subscriber, consumer.held_bytes, allowance_bytes)
+            request = ThrottleRequest(
+                target.group, consumer.agent_id, subscriber, consumer.held_bytes, allowance_bytes, agent.is_full
+            )
             self._unicast.send_control(target.node_id, request)
 
     def _receive_grant(self, node_id: str, grant: ThrottleGrant, _body: bytes | None) -> None:
@@ -211,8 +230,8 @@ class ThrottleRequests:
                 credit.waive()
 
         # An agent that is being skipped gets all messages again once each of its publishers has a recent grant.
-        is_skipped = consumer.is_slow
-        if is_skipped and now - min(agent.targets.values()) < LAG_LIMIT_S:
+        may_resume = consumer.is_slow and not consumer.is_full
+        if may_resume and now - min(agent.targets.values()) < LAG_LIMIT_S:
             self._consumers.resume_waiting(consumer)
 
     def _answer_query(self, node_id: str, query: BacklogQuery, _body: bytes | None) -> None:
@@ -222,7 +241,8 @@ class ThrottleRequests:
         if query.group is not None:
             queue_members = self._memberships.queue_members(query.group, is_own=is_own)
             backlogs += [KEEPS_UP for agent_id in queue_members if self._keeps_up_with_queue(agent_id)]
-        self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None)))
+        slowest = self._consumers.describe_slowest(agents)[:MAX_DESCRIPTION_LENGTH]
+        self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None), slowest))
 
     def _keeps_up_with_queue(self, agent_id: int) -> bool:
         """Whether a member of a queue group keeps up. Its backlog is no measure, because its mailbox limits that."""

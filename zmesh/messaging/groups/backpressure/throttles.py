@@ -17,6 +17,7 @@ from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, name_error
 from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
+from zmesh.messaging.groups.backpressure.wait_warnings import WaitWarnings
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport, ThrottleGrant, ThrottleRequest
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S
@@ -59,10 +60,16 @@ class _Throttle(Struct):
     room_bytes: int = 0
     is_granted: bool = False
 
+    @property
+    def is_in_force(self) -> bool:
+        return self.is_granted or self.request.is_full
+
     def renew_room(self, allowance_bytes: int, window_bytes: int) -> None:
         """Add the allowance of the latest request. Whatever that is, the backlog may grow to a whole window."""
         room_bytes = self.room_bytes + allowance_bytes if self.is_granted else 0
-        if self.request.backlog_bytes < window_bytes:
+        if self.request.is_full:
+            room_bytes = min(room_bytes, allowance_bytes)
+        elif self.request.backlog_bytes < window_bytes:
             room_bytes = max(room_bytes, window_bytes - self.request.backlog_bytes)
         self.room_bytes = min(room_bytes, window_bytes)
 
@@ -123,6 +130,8 @@ class Throttles:
     A throttle is granted only while it holds back no faster subscriber. To find those, the publisher *surveys* the
     backlogs on the receiving nodes.
 
+    The throttle of an agent at its limit of memory needs no grant. Its node ends it if it skips the agent.
+
     For example, agent A requests a throttle with a backlog of 5 windows, and B is the only other subscriber:
 
         B's backlog    A's throttle
@@ -150,6 +159,7 @@ class Throttles:
         self._lifetime_s = runtime.with_min_wait(LAG_LIMIT_S)
         # Publishing calls this class only while this is not empty.
         self.groups: dict[str | None, _SlowGroup] = {}
+        self.wait_warnings = WaitWarnings(runtime, unicast)
         self._index: WildcardIndex[str] = WildcardIndex()
         unicast.register(ThrottleRequest, self._receive_request)
         unicast.register(BacklogReport, self._receive_report)
@@ -157,9 +167,14 @@ class Throttles:
     # -- publishing ----------------------------------------------------------------------------------------------------
 
     def room_bytes(self, group: str | None) -> int:
-        """Return how many bytes the granted throttles let this node publish to a group."""
-        granted = (throttle for _, throttle in self._throttles_of(group) if throttle.is_granted)
-        return min((throttle.room_bytes for throttle in granted), default=MAX_NUMBER)
+        """Return how many bytes the throttles let this node publish to a group."""
+        in_force = (throttle for _, throttle in self._throttles_of(group) if throttle.is_in_force)
+        return min((throttle.room_bytes for throttle in in_force), default=MAX_NUMBER)
+
+    def blocking_nodes(self, group: str | None) -> list[str]:
+        """Return the nodes whose throttles leave no room for publishing to a group."""
+        throttles = self._throttles_of(group)
+        return [node_id for node_id, throttle in throttles if throttle.is_in_force and throttle.room_bytes <= 0]
 
     def largest_backlog(self, group: str | None) -> int:
         """Return the largest backlog, in bytes, that a subscriber with a granted throttle has reported."""
@@ -207,15 +222,17 @@ class Throttles:
         if slow is None or len(slow.throttles) >= MAX_THROTTLES_PER_GROUP:
             return
         throttle = slow.throttles.setdefault((node_id, request.agent_id), _Throttle(request))
+        was_in_force = throttle.is_in_force
         throttle.request = request
         throttle.requested_at = self._runtime.clock()
         throttle.expires_at = throttle.requested_at + self._lifetime_s
         throttle.renew_room(request.allowance_bytes, self._runtime.window_bytes)
         if throttle.is_granted:
             self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
-            self._topics.update_room(group)
         else:
             self._update_grants(group, slow)
+        if was_in_force or request.is_full:
+            self._topics.update_room(group)
 
     def may_wait_for_busy_node(self, node_id: str, group: str | None) -> bool:
         """Record that a node's handlers block its event loop. Returns whether waiting holds back nobody else."""
@@ -247,6 +264,7 @@ class Throttles:
         return asked
 
     def _receive_report(self, node_id: str, report: BacklogReport, _body: bytes | None) -> None:
+        self.wait_warnings.receive_report(node_id, report)
         slow = self.groups.get(report.group)
         if slow is not None and node_id in slow.survey.backlogs:
             slow.survey.backlogs[node_id] = report.backlog_bytes
