@@ -15,14 +15,14 @@ import enum
 import struct
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, Listener, PollableHandle
@@ -58,7 +58,7 @@ class BinaryStarRequest(NamedTuple):
     body: Frames
 
 
-class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequest]):
+class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequest], Generic[Value]):
     _listening_socket = CLIENTS
 
     def __init__(
@@ -70,7 +70,7 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
         is_primary: bool,
         pulse: Pulse | None = None,
         waiting: int = 1000,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         peer_options: Options | None = None,
@@ -113,14 +113,14 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
 
 
 @exported_from("zmesh.patterns")
-class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
+class BinaryStarServer(_BinaryStarServer[Value], PollableHandle[BinaryStarRequest]):
     """One server of an active-passive pair with automatic failover. Call ``serve`` to handle requests.
 
     The server sends no heartbeats while it handles a request, so its peer may take over after ``Pulse.silence_s``.
     """
 
     def serve(
-        self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False, for_s: float | None = None
+        self, handle: Callable[[Value, int], Body], *, raise_errors: bool = False, for_s: float | None = None
     ) -> None:
         """Handle requests whenever this server is active, until ``stop`` is called.
 
@@ -141,10 +141,10 @@ class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
+class AsyncBinaryStarServer(_BinaryStarServer[Value], AsyncHandle[BinaryStarRequest]):
     """``BinaryStarServer`` for asyncio. It sends heartbeats as long as the event loop runs."""
 
-    async def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
+    async def serve(self, handle: Callable[[Value, int], Body], *, raise_errors: bool = False) -> None:
         """Reply to each request with ``handle(request, fencing_token)``, one at a time, until cancelled.
 
         If the handler raises an exception, it is logged and sent to the client as ``HandlerFailed``. Set
@@ -161,14 +161,14 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
             self._driver.act(self._machine.reply, request, frames)
 
 
-class _BinaryStarClient(Handle[list[bytes]]):
+class _BinaryStarClient(Handle[list[bytes]], Generic[Value]):
     def __init__(
         self,
         endpoints: Sequence[str],
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -190,18 +190,18 @@ class _BinaryStarClient(Handle[list[bytes]]):
                 f"a Binary Star needs exactly two servers, not {len(servers)}: list the primary first, then the backup"
             )
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, servers=servers)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         configs = {endpoint: client_socket([endpoint], self._codec, max_frame_bytes, options) for endpoint in servers}
         self._drive(self._machine, configs, context)
 
 
 @exported_from("zmesh.patterns")
-class BinaryStarClient(_BinaryStarClient, LazyPirateClient):
+class BinaryStarClient(_BinaryStarClient[Value], LazyPirateClient[Value]):
     """A client with retries that finds the active server of a pair. List the primary first in ``endpoints``."""
 
 
 @exported_from("zmesh.patterns")
-class AsyncBinaryStarClient(_BinaryStarClient, AsyncLazyPirateClient):
+class AsyncBinaryStarClient(_BinaryStarClient[Value], AsyncLazyPirateClient[Value]):
     """``BinaryStarClient`` for asyncio. Concurrent calls run one at a time."""
 
 

@@ -15,7 +15,7 @@ import asyncio
 import enum
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 import zmq
 
@@ -23,7 +23,7 @@ from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
 from zmesh.patterns.lazy_pirate import outcome_of
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
@@ -50,7 +50,7 @@ TRIES: Final = 3
 CLIENTS: Final = "clients"
 
 
-class _FreelanceClient(Handle[list[bytes]]):
+class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
     def __init__(
         self,
         endpoints: str | Sequence[str],
@@ -59,7 +59,7 @@ class _FreelanceClient(Handle[list[bytes]]):
         tries: int = TRIES,
         at_once: int = 1,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -79,7 +79,7 @@ class _FreelanceClient(Handle[list[bytes]]):
         """
         servers = endpoints_of(endpoints)
         self._machine = FreelanceClientMachine(servers, timeout_s=timeout_s, tries=tries, at_once=at_once, pulse=pulse)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         configs = {
             endpoint: SocketConfig(
                 zmq.DEALER,
@@ -94,7 +94,7 @@ class _FreelanceClient(Handle[list[bytes]]):
 
 
 @exported_from("zmesh.patterns")
-class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
+class FreelanceClient(_FreelanceClient[Value], BlockingHandle[list[bytes]]):
     """A client that uses the first server that answers pings, and fails over to the next after a timeout.
 
     Example::
@@ -103,7 +103,7 @@ class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
             (reply,) = client.request(b"hello")
     """
 
-    def request(self, *frames: Any) -> Body:
+    def request(self, *frames: Any) -> Value:
         """Send a request, and return the reply's frames. With a ``codec``, the request and the reply are single values.
 
         The request must be idempotent, because several servers may execute it.
@@ -116,10 +116,10 @@ class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncFreelanceClient(_FreelanceClient, AsyncHandle[list[bytes]]):
+class AsyncFreelanceClient(_FreelanceClient[Value], AsyncHandle[list[bytes]]):
     """``FreelanceClient`` for asyncio. Any number of tasks can send requests concurrently."""
 
-    async def request(self, *frames: Any) -> Body:
+    async def request(self, *frames: Any) -> Value:
         """Send an idempotent request, and return the reply. Raises ``RequestTimeout`` or ``HandlerFailed``."""
         return self._codec.decode(await self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
@@ -131,7 +131,7 @@ class FreelanceRequest(NamedTuple):
     body: Frames
 
 
-class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest]):
+class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest], Generic[Value]):
     _listening_socket = CLIENTS
 
     def __init__(
@@ -140,7 +140,7 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         *,
         public_endpoint: str = "",
         waiting: int = 1000,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -159,7 +159,7 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         check_counts(waiting=waiting)
         endpoint, public_endpoint = endpoints_of([endpoint, public_endpoint])
         self._machine = FreelanceServerMachine(waiting)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
@@ -174,14 +174,14 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
 
 
 @exported_from("zmesh.patterns")
-class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
+class FreelanceServer(_FreelanceServer[Value], PollableHandle[FreelanceRequest]):
     """One of several equivalent servers for a ``FreelanceClient``.
 
     The server answers no pings while it handles a request, so clients also ask others after ``Pulse.silence_s``.
     It serves ``LazyPirateClient``, ``SharedClient`` and REQ sockets too.
     """
 
-    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
+    def serve(self, handle: Callable[[Value], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle requests one at a time, until ``stop`` is called.
 
         Args:
@@ -198,10 +198,10 @@ class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
+class AsyncFreelanceServer(_FreelanceServer[Value], AsyncHandle[FreelanceRequest]):
     """``FreelanceServer`` for asyncio. It answers pings as long as the event loop runs."""
 
-    async def serve(self, handle: Callable[[Body], Body], *, at_once: int = 100, raise_errors: bool = False) -> None:
+    async def serve(self, handle: Callable[[Value], Body], *, at_once: int = 100, raise_errors: bool = False) -> None:
         """Reply to each request with ``handle(request)``, until cancelled.
 
         Up to ``at_once`` handlers run concurrently. If a handler raises an exception, it is logged, and the client gets

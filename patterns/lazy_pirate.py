@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
+from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
@@ -54,7 +54,7 @@ def client_socket(
     )
 
 
-class _LazyPirateClient(Handle[list[bytes]]):
+class _LazyPirateClient(Handle[list[bytes]], Generic[Value]):
     def __init__(
         self,
         endpoint: str,
@@ -62,7 +62,7 @@ class _LazyPirateClient(Handle[list[bytes]]):
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
         is_numbered: bool = True,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -80,13 +80,13 @@ class _LazyPirateClient(Handle[list[bytes]]):
             context: Your own ZeroMQ context. By default, this object creates one.
         """
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, is_numbered=is_numbered)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
 
 @exported_from("zmesh.patterns")
-class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
+class LazyPirateClient(_LazyPirateClient[Value], BlockingHandle[list[bytes]]):
     """A request-reply client that retries if the server crashes, hangs or restarts.
 
     Example::
@@ -95,7 +95,7 @@ class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
             (reply,) = client.request(b"hello")
     """
 
-    def request(self, *frames: Any) -> Body:
+    def request(self, *frames: Any) -> Value:
         """Send a request and wait for the reply. The request must be idempotent, because it may be retried.
 
         Args:
@@ -112,10 +112,10 @@ class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
+class AsyncLazyPirateClient(_LazyPirateClient[Value], AsyncHandle[list[bytes]]):
     """``LazyPirateClient`` for asyncio. Use it in an ``async with`` block. Concurrent calls run one at a time."""
 
-    async def request(self, *frames: Any) -> Body:
+    async def request(self, *frames: Any) -> Value:
         """Send an idempotent request, and return the reply's frames. With a codec, return the decoded value instead.
 
         The timeout starts once this client's earlier requests have finished. Raises ``RequestTimeout`` or

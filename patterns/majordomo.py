@@ -15,7 +15,7 @@ import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import closing
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 import zmq
 
@@ -31,7 +31,7 @@ from zmesh.patterns.lazy_pirate import (
     client_socket,
 )
 from zmesh.patterns.machine.asynchronous import yield_while_busy
-from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
+from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
@@ -102,7 +102,7 @@ class AsyncMajordomoBroker(_MajordomoBroker, AsyncHandle[None]):
     """``MajordomoBroker`` for asyncio: it serves for as long as its ``async with`` block lasts."""
 
 
-class _MajordomoWorker(WorkerHandle):
+class _MajordomoWorker(WorkerHandle[Value]):
     def __init__(
         self,
         endpoint: str,
@@ -110,7 +110,7 @@ class _MajordomoWorker(WorkerHandle):
         *,
         version: int = 1,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -133,7 +133,7 @@ class _MajordomoWorker(WorkerHandle):
 
 
 @exported_from("zmesh.patterns")
-class MajordomoWorker(_MajordomoWorker, BlockingWorkerHandle):
+class MajordomoWorker(_MajordomoWorker[Value], BlockingWorkerHandle[Value]):
     """Handles the requests for one service of a Majordomo broker.
 
     Example::
@@ -144,11 +144,11 @@ class MajordomoWorker(_MajordomoWorker, BlockingWorkerHandle):
 
 
 @exported_from("zmesh.patterns")
-class AsyncMajordomoWorker(_MajordomoWorker, AsyncWorkerHandle):
+class AsyncMajordomoWorker(_MajordomoWorker[Value], AsyncWorkerHandle[Value]):
     """``MajordomoWorker`` for asyncio. Call ``await worker.serve(handle)``, where ``handle`` is an async function."""
 
 
-class _MajordomoClient(Handle[list[bytes]]):
+class _MajordomoClient(Handle[list[bytes]], Generic[Value]):
     def __init__(
         self,
         endpoint: str,
@@ -156,7 +156,7 @@ class _MajordomoClient(Handle[list[bytes]]):
         version: int = 1,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -175,26 +175,26 @@ class _MajordomoClient(Handle[list[bytes]]):
         """
         _check_version(version)
         self._machine = MajordomoClientMachine(version, timeout_s=timeout_s, tries=tries)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         self._raw_codec = FrameCodec(max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
-    def _codec_for(self, service: bytes) -> FrameCodec:
+    def _codec_for(self, service: bytes) -> FrameCodec[Value]:
         """Return the codec for a service. The broker's management services always use raw frames."""
         return self._raw_codec if service.startswith(MANAGEMENT) else self._codec
 
-    def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
+    def _join(self, codec: FrameCodec[Value], parts: list[list[bytes]]) -> Value:
         """Combine the parts of a reply into the single result of ``request``."""
         if len(parts) == 1:
             return codec.decode(parts[0])
         if codec.encodes_values:
             raise UsageError(f"the reply has {len(parts)} parts, each of them a value: read them with `stream`")
-        return [frame for part in parts for frame in part]
+        return codec.decode([frame for part in parts for frame in part])
 
 
 @exported_from("zmesh.patterns")
-class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
+class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
     """A client that sends requests to named services through a Majordomo broker.
 
     Example::
@@ -207,7 +207,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
     # forked during a request, and the child's own requests would be rejected.
     _requesting_pid = 0
 
-    def request(self, service: str | bytes, *frames: Any) -> Body:
+    def request(self, service: str | bytes, *frames: Any) -> Value:
         """Send a request and wait for the reply. The request must be idempotent, because it may be retried.
 
         Args:
@@ -225,7 +225,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
         codec = self._codec_for(name)
         return self._join(codec, self._request(name, codec.encode(frames)))
 
-    def stream(self, service: str | bytes, *frames: Any) -> Generator[Body, None, None]:
+    def stream(self, service: str | bytes, *frames: Any) -> Generator[Value, None, None]:
         """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -255,12 +255,12 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
+class AsyncMajordomoClient(_MajordomoClient[Value], AsyncHandle[list[bytes]]):
     """``MajordomoClient`` for asyncio. Concurrent calls run one at a time."""
 
     _requesting_task: asyncio.Task[Any] | None = None
 
-    async def request(self, service: str | bytes, *frames: Any) -> Body:
+    async def request(self, service: str | bytes, *frames: Any) -> Value:
         """Send an idempotent request to ``service``, and return the reply.
 
         The reply is a list of frames, or one value if the client has a codec. Concurrent calls are queued, and time in
@@ -270,7 +270,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
         codec = self._codec_for(name)
         return self._join(codec, await self._request(name, codec.encode(frames)))
 
-    def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Body, None]:
+    def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Value, None]:
         """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -279,7 +279,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
     async def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
         return [part async for part in self._stream(name, frames, self._raw_codec)]
 
-    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
+    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec[Any]) -> AsyncGenerator[Any, None]:
         # If this task has just broken out of a stream, the event loop needs a moment to close that stream's generator.
         await yield_while_busy(lambda: self._requesting_task is asyncio.current_task())
         if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.

@@ -15,14 +15,14 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 import zmq
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import Body, CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, NamedListener, PollableHandle
@@ -160,14 +160,14 @@ class AsyncParanoidPirateQueue(_ParanoidPirateQueue, AsyncHandle[None]):
 # -- the worker, as its users see it -----------------------------------------------------------------------------------
 
 
-class WorkerHandle(Handle[list[bytes]]):
+class WorkerHandle(Handle[list[bytes]], Generic[Value]):
     """The base of the public worker classes of Paranoid Pirate and Majordomo."""
 
     def __init__(
         self,
         machine: WorkerMachine,
         endpoint: str,
-        codec: object,
+        codec: CodecChoice[Value],
         max_frame_bytes: int,
         options: Options | None,
         context: Context | None,
@@ -189,10 +189,10 @@ class WorkerHandle(Handle[list[bytes]]):
         self._driver.act(self._machine.send_part, self._codec.encode(frames, copy=True))
 
 
-class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
+class BlockingWorkerHandle(WorkerHandle[Value], PollableHandle[list[bytes]]):
     """A blocking worker. It sends no heartbeats while it is busy, so only ``Limits.work_s`` detects a hang."""
 
-    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
+    def serve(self, handle: Callable[[Value], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle requests one at a time, until ``stop`` is called.
 
         Args:
@@ -213,10 +213,10 @@ class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
         self._driver.close(self._machine.leave)
 
 
-class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
+class AsyncWorkerHandle(WorkerHandle[Value], AsyncHandle[list[bytes]]):
     """An asyncio worker. It keeps sending heartbeats during a request, unless the handler blocks the event loop."""
 
-    async def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+    async def serve(self, handle: Callable[[Value], Body], *, raise_errors: bool = False) -> None:
         """Reply to each request with ``handle(request)``, until cancelled. ``handle`` may be a coroutine function.
 
         By default, the handler's exceptions are logged and sent to the client as ``HandlerFailed``. With
@@ -235,13 +235,13 @@ class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
         await super().__aexit__(*error)
 
 
-class _ParanoidPirateWorker(WorkerHandle):
+class _ParanoidPirateWorker(WorkerHandle[Value]):
     def __init__(
         self,
         endpoint: str,
         *,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -261,7 +261,7 @@ class _ParanoidPirateWorker(WorkerHandle):
 
 
 @exported_from("zmesh.patterns")
-class ParanoidPirateWorker(_ParanoidPirateWorker, BlockingWorkerHandle):
+class ParanoidPirateWorker(_ParanoidPirateWorker[Value], BlockingWorkerHandle[Value]):
     """Handles requests from the ``ParanoidPirateQueue`` or ``Pipeline`` at ``endpoint``.
 
     Example::
@@ -272,7 +272,7 @@ class ParanoidPirateWorker(_ParanoidPirateWorker, BlockingWorkerHandle):
 
 
 @exported_from("zmesh.patterns")
-class AsyncParanoidPirateWorker(_ParanoidPirateWorker, AsyncWorkerHandle):
+class AsyncParanoidPirateWorker(_ParanoidPirateWorker[Value], AsyncWorkerHandle[Value]):
     """``ParanoidPirateWorker`` for asyncio: ``await worker.serve(handle)``, with a coroutine function."""
 
 

@@ -11,14 +11,14 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, Literal, NamedTuple, overload
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import PeerError, PeerLost, UsageError
 from zmesh.patterns.machine.asynchronous import yield_while_busy
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Listener, StoppableHandle
@@ -49,7 +49,7 @@ class TaskDone(NamedTuple):
     answer: list[bytes]
 
 
-class _Pipeline(Listener[TaskDone]):
+class _Pipeline(Listener[TaskDone], Generic[Value]):
     _listening_socket = WORKERS
 
     def __init__(
@@ -60,7 +60,7 @@ class _Pipeline(Listener[TaskDone]):
         work_s: float = 30.0,
         tries: int = 3,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -81,7 +81,7 @@ class _Pipeline(Listener[TaskDone]):
         check_counts(at_once=at_once)
         self._at_once = at_once
         self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         # These are the tasks of the current ``results`` call, by number. Late answers to earlier calls are ignored.
         self._unfinished: dict[bytes, Task] = {}
         config = SocketConfig(
@@ -127,7 +127,7 @@ class _Pipeline(Listener[TaskDone]):
 
 
 @exported_from("zmesh.patterns")
-class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
+class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
     """Distributes tasks to ``ParanoidPirateWorker`` processes, and collects the results.
 
     Example::
@@ -137,6 +137,14 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
                 print(task, result)
     """
 
+    @overload
+    def results(
+        self, tasks: Iterable[Task], *, return_exceptions: Literal[False] = ...
+    ) -> Iterator[tuple[Task, Value]]: ...
+    @overload
+    def results(
+        self, tasks: Iterable[Task], *, return_exceptions: bool
+    ) -> Iterator[tuple[Task, Value | PeerError]]: ...
     def results(self, tasks: Iterable[Task], *, return_exceptions: bool = False) -> Iterator[tuple[Task, Body]]:
         """Yield ``(task, result)`` in order of completion, until all tasks are done or ``stop`` is called.
 
@@ -162,9 +170,17 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
+class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
     """``Pipeline`` for asyncio: ``async for task, answer in pipeline.results(tasks)``."""
 
+    @overload
+    def results(
+        self, tasks: Iterable[Task], *, return_exceptions: Literal[False] = ...
+    ) -> AsyncIterator[tuple[Task, Value]]: ...
+    @overload
+    def results(
+        self, tasks: Iterable[Task], *, return_exceptions: bool
+    ) -> AsyncIterator[tuple[Task, Value | PeerError]]: ...
     async def results(
         self, tasks: Iterable[Task], *, return_exceptions: bool = False
     ) -> AsyncIterator[tuple[Task, Body]]:

@@ -12,13 +12,13 @@ import os
 import threading
 from collections import OrderedDict
 from concurrent.futures import Future
-from typing import Any, Self
+from typing import Any, Generic, Self
 
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
@@ -36,7 +36,7 @@ from zmesh.patterns.machine.sockets import Context, Options
 
 
 @exported_from("zmesh.patterns")
-class AsyncSharedClient(AsyncHandle[list[bytes]]):
+class AsyncSharedClient(AsyncHandle[list[bytes]], Generic[Value]):
     """A request-reply client with retries, which any number of asyncio tasks can use concurrently.
 
     The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. The server must echo each
@@ -49,17 +49,17 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         self._machine = SharedClientMachine(timeout_s=timeout_s, tries=tries)
-        self._codec = codec_of(codec, max_frame_bytes)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         config = client_socket(endpoint, self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
-    async def request(self, *frames: Any) -> Body:
+    async def request(self, *frames: Any) -> Value:
         """Send a request, and return the reply. The request must be idempotent, because it may be retried.
 
         Raises ``RequestTimeout`` when no try was answered, and ``HandlerFailed`` if the handler has failed.
@@ -68,7 +68,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
 
 
 @exported_from("zmesh.patterns")
-class SharedClient:
+class SharedClient(Generic[Value]):
     """A thread-safe request-reply client with retries. Any thread may call it or close it.
 
     Example::
@@ -83,7 +83,7 @@ class SharedClient:
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -99,7 +99,7 @@ class SharedClient:
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        self._client = AsyncSharedClient(
+        self._client: AsyncSharedClient[Value] = AsyncSharedClient(
             endpoint,
             timeout_s=timeout_s,
             tries=tries,
@@ -113,7 +113,7 @@ class SharedClient:
         self._locks: dict[int, threading.Lock] = {}
         self._start()
 
-    def request(self, *frames: Any) -> Body:
+    def request(self, *frames: Any) -> Value:
         """Send a request, and return the frames of the reply.
 
         The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
@@ -126,7 +126,7 @@ class SharedClient:
             answer.cancel()
             raise
 
-    def submit(self, *frames: Any) -> Future[Body]:
+    def submit(self, *frames: Any) -> Future[Value]:
         """Send an idempotent request without waiting for the reply, for example from a GUI.
 
         Args:

@@ -35,7 +35,7 @@ from zmesh.base.public import exported_from
 from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
-from zmesh.patterns.machine.codec import Body
+from zmesh.patterns.machine.codec import Value
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
@@ -98,7 +98,7 @@ class DiskJob(NamedTuple):
 
 
 @exported_from("zmesh.patterns")
-class TitanicClient(MajordomoClient):
+class TitanicClient(MajordomoClient[Value]):
     """A Majordomo client that can also submit requests to a Titanic server, and fetch their replies later.
 
     Example::
@@ -115,7 +115,7 @@ class TitanicClient(MajordomoClient):
         body = [encode_service(service), *self._codec.encode(frames)]
         return _read_id(self._ask(JobKind.SAVE_REQUEST, body))
 
-    def fetch(self, request_id: str) -> Body | None:
+    def fetch(self, request_id: str) -> Value | None:
         """Return the reply, or None if it is pending.
 
         Raises ``HandlerFailed`` if the service's handler failed, and ``PeerError`` if the id is unknown.
@@ -123,7 +123,7 @@ class TitanicClient(MajordomoClient):
         answer = self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
-    def wait(self, request_id: str, timeout_s: float) -> Body:
+    def wait(self, request_id: str, timeout_s: float) -> Value:
         """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
         while (answer := self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
@@ -141,7 +141,7 @@ class TitanicClient(MajordomoClient):
 
 
 @exported_from("zmesh.patterns")
-class AsyncTitanicClient(AsyncMajordomoClient):
+class AsyncTitanicClient(AsyncMajordomoClient[Value]):
     """``TitanicClient`` for asyncio."""
 
     async def submit(self, service: str | bytes, *frames: Any) -> str:
@@ -149,7 +149,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         body = [encode_service(service), *self._codec.encode(frames)]
         return _read_id(await self._ask(JobKind.SAVE_REQUEST, body))
 
-    async def fetch(self, request_id: str) -> Body | None:
+    async def fetch(self, request_id: str) -> Value | None:
         """Return the reply, or None if it is pending.
 
         Raises ``HandlerFailed`` if the service's handler failed, and ``PeerError`` if the id is unknown.
@@ -157,7 +157,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         answer = await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
-    async def wait(self, request_id: str, timeout_s: float) -> Body:
+    async def wait(self, request_id: str, timeout_s: float) -> Value:
         """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
         while (answer := await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import math
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Final, Generic, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.public import exported_from
@@ -27,6 +27,7 @@ from zmesh.patterns.clone.messages import (
     snapshot_socket,
     update_socket,
 )
+from zmesh.patterns.machine.codec import Value
 from zmesh.patterns.machine.protocol import (
     BACKLOG_BYTES,
     DeliverItem,
@@ -46,12 +47,12 @@ REFRESH_S: Final = 600.0  # By default, a client loads a new snapshot at this in
 
 
 @exported_from("zmesh.patterns")
-class Changed(NamedTuple):
+class Changed(NamedTuple, Generic[Value]):
     """A key that has changed, and its current value."""
 
     key: bytes
     """The key that was set or deleted."""
-    value: Any
+    value: Value | None
     """The current value (bytes, unless the client has a codec), or None if the key was deleted."""
 
 

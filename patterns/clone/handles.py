@@ -14,7 +14,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 import zmq
 
@@ -36,7 +36,7 @@ from zmesh.patterns.clone.messages import (
     update_socket,
 )
 from zmesh.patterns.clone.server_machine import MAX_KEYS, ClonePairMachine, CloneServerMachine
-from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
@@ -48,7 +48,7 @@ MAX_QUEUED_UPDATES: Final = 100_000
 STATUS_PORT_OFFSET: Final = 3
 
 
-class _CloneClient(Handle[bool]):
+class _CloneClient(Handle[bool], Generic[Value]):
     def __init__(
         self,
         servers: str | Sequence[str],
@@ -57,7 +57,7 @@ class _CloneClient(Handle[bool]):
         pulse: Pulse | None = None,
         timeout_s: float = TIMEOUT_S,
         refresh_s: float = REFRESH_S,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -90,20 +90,20 @@ class _CloneClient(Handle[bool]):
             check_times(lifetime_s=lifetime_s)
         return Update(key, 0, uuid.uuid4().bytes, encode_lifetime(lifetime_s), value)
 
-    def _value_of(self, key: bytes) -> Any:
+    def _value_of(self, key: bytes) -> Value | None:
         frame = self._machine.values.get(key)
         return None if frame is None else self._codec.decode_frame(frame)
 
-    def _all_values(self) -> dict[bytes, Any]:
+    def _all_values(self) -> dict[bytes, Value]:
         return {key: self._codec.decode_frame(frame) for key, frame in self._machine.values.copy().items()}
 
-    def _take_changed(self) -> Changed:
+    def _take_changed(self) -> Changed[Value]:
         key, frame = self._machine.take_changed()
         return Changed(key, None if frame is None else self._codec.decode_frame(frame))
 
 
 @exported_from("zmesh.patterns")
-class CloneClient(_CloneClient, PollableHandle[bool]):
+class CloneClient(_CloneClient[Value], PollableHandle[bool]):
     """A local replica of a ``CloneServer``'s key-value map.
 
     Example::
@@ -112,13 +112,13 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
             prices.set(b"cod", b"7")
     """
 
-    def get(self, key: bytes) -> Any:
+    def get(self, key: bytes) -> Value | None:
         """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
         self._wait_until_complete()
         return self._value_of(key)
 
-    def items(self) -> dict[bytes, Any]:
+    def items(self) -> dict[bytes, Value]:
         """Return a dictionary of all keys and values in the local replica."""
         self._wait_until_complete()
         return self._all_values()
@@ -140,7 +140,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         """Delete a key for all clients."""
         self._driver.ask(self._machine.change, self._new_change(key, b"", None))
 
-    def receive(self, timeout_s: float | None = None) -> Changed | None:
+    def receive(self, timeout_s: float | None = None) -> Changed[Value] | None:
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
         until = self._driver.deadline_after(timeout_s)
         left_s = max(until - time.monotonic(), 0.0)
@@ -163,16 +163,16 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
 
 
 @exported_from("zmesh.patterns")
-class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
+class AsyncCloneClient(_CloneClient[Value], AsyncHandle[bool]):
     """``CloneClient`` for asyncio. The local replica is kept up to date whenever the event loop runs."""
 
-    async def get(self, key: bytes) -> Any:
+    async def get(self, key: bytes) -> Value | None:
         """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
         await self._wait_until_complete()
         return self._value_of(key)
 
-    async def items(self) -> dict[bytes, Any]:
+    async def items(self) -> dict[bytes, Value]:
         """Return a dictionary of all keys and values in the local replica."""
         await self._wait_until_complete()
         return self._all_values()
@@ -188,7 +188,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
         """Delete a key for all clients."""
         await self._driver.ask(self._machine.change, self._new_change(key, b"", None))
 
-    async def receive(self) -> Changed:
+    async def receive(self) -> Changed[Value]:
         """Wait for a key to change, and return it with its current value."""
         # Several changed keys cause only one wakeup, so let only one task wait at a time.
         async with self._driver.caller_lock:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 import zmq
 
@@ -24,7 +24,7 @@ from zmesh.patterns.gap_detection.subscriber_machine import (
     NumberedSubscriberMachine,
     SeveralPublishersMachine,
 )
-from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, endpoints_of, options_by_endpoint, topics_of
@@ -117,7 +117,7 @@ def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | Non
     return SocketConfig(zmq.XPUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes)
 
 
-class _NumberedSubscriber(Handle[Published | Missed]):
+class _NumberedSubscriber(Handle[Published | Missed], Generic[Value]):
     def __init__(
         self,
         endpoint: str | Sequence[str],
@@ -127,7 +127,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         from_first: bool = False,
         pulse: Pulse | None = None,
         window_bytes: int = WINDOW_BYTES,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         endpoint_options: Mapping[str, Options] | None = None,
@@ -185,7 +185,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
 
 
 @exported_from("zmesh.patterns")
-class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]):
+class NumberedSubscriber(_NumberedSubscriber[Value], PollableHandle[Published | Missed]):
     """Receives each message once and in order, and reports the messages that cannot be recovered.
 
     Example::
@@ -195,7 +195,7 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
                 print("gap" if isinstance(item, Missed) else item.frames)
     """
 
-    def receive(self, timeout_s: float | None = None) -> Published | Missed | None:
+    def receive(self, timeout_s: float | None = None) -> Published[Value] | Missed | None:
         """Return the next message, or ``Missed`` for a gap. Returns None after ``timeout_s``, or after ``stop``."""
         if self._is_newest:
             return self._receive_newest(timeout_s)
@@ -215,17 +215,17 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
                 return decoded
         return None
 
-    def __iter__(self) -> Iterator[Published | Missed]:
+    def __iter__(self) -> Iterator[Published[Value] | Missed]:
         """Yield every message, and ``Missed`` for every gap, until ``stop`` is called."""
         while (item := self.receive()) is not None:
             yield item
 
 
 @exported_from("zmesh.patterns")
-class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Missed]):
+class AsyncNumberedSubscriber(_NumberedSubscriber[Value], AsyncHandle[Published | Missed]):
     """``NumberedSubscriber`` for asyncio: ``async for message in subscriber``."""
 
-    async def receive(self) -> Published | Missed:
+    async def receive(self) -> Published[Value] | Missed:
         """Wait for the next message and return it, or return ``Missed`` for a gap."""
         if self._is_newest:
             return await self._receive_newest()
@@ -246,8 +246,8 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
             if isinstance(decoded, Published):
                 return decoded
 
-    def __aiter__(self) -> AsyncNumberedSubscriber:
+    def __aiter__(self) -> AsyncNumberedSubscriber[Value]:
         return self
 
-    async def __anext__(self) -> Published | Missed:
+    async def __anext__(self) -> Published[Value] | Missed:
         return await self.receive()

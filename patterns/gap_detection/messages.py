@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import enum
 import struct
-from typing import Any, Final, NamedTuple
+from typing import Final, Generic, NamedTuple
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
+from zmesh.patterns.machine.codec import Value
 from zmesh.patterns.machine.protocol import Frames
 
 # These are socket names. Each socket is named after the side that it talks to.
@@ -23,7 +24,7 @@ PUBLISHER: Final = "publisher"
 
 
 @exported_from("zmesh.patterns")
-class Published(NamedTuple):
+class Published(NamedTuple, Generic[Value]):
     """A message that a ``NumberedSubscriber`` has received."""
 
     topic: bytes
@@ -32,9 +33,9 @@ class Published(NamedTuple):
     """The message's frames. With a codec, the only element is the decoded value."""
 
     @property
-    def value(self) -> Any:
+    def value(self) -> Value:
         """The value, if the subscriber has a ``codec``; otherwise the first frame."""
-        return self.frames[0]
+        return self.frames[0]  # type: ignore[return-value]  # A codec has replaced the frames by the value.
 
     @property
     def size_bytes(self) -> int:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, get_origin
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_origin
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, UsageError
@@ -22,6 +22,17 @@ logger = logging.getLogger("zmesh.patterns")
 
 Body = Any  # The user sees a message as a list of frames or, with a codec, as one value.
 
+# ``Value`` is the type of what an object receives. Only type checkers see its default, which Python 3.11 does not
+# support.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    Value = TypeVar("Value", default=Any)
+else:
+    from typing import TypeVar
+
+    Value = TypeVar("Value")
+
 # Decoding errors are logged at most this often, so that a publisher with the wrong codec cannot flood the log.
 LOG_AGAIN_S: Final = 60.0
 # These are the numpy ``dtype.kind`` codes of arrays that can be rebuilt from a dtype name, a shape and raw bytes.
@@ -30,14 +41,18 @@ PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
 @exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
-class Json:
+class Json(Generic[Value]):
     """A ``codec`` for typed values as JSON: ``codec=Json(Order)``."""
 
-    kind: object = Any
+    kind: type[Value] | object = Any
     """The type that received values are validated against."""
 
 
-class FrameCodec:
+# The argument ``codec``. ``object`` stands for None, the names of formats, and annotations such as ``int | None``.
+CodecChoice: TypeAlias = type[Value] | Json[Value] | object
+
+
+class FrameCodec(Generic[Value]):
     """The default codec, which sends buffers and receives lists of ``bytes``."""
 
     # If true, a message is one value, and ``decode`` accepts a memoryview as the last frame.
@@ -76,9 +91,9 @@ class FrameCodec:
             )
         return self.encode(body)
 
-    def decode(self, frames: Frames) -> Body:
+    def decode(self, frames: Frames) -> Value:
         """Convert frames to the user's message. Raises ``PeerError`` if the frames are invalid for this codec."""
-        return frames
+        return frames  # type: ignore[return-value]  # Without a codec, ``Value`` is ``Any``.
 
     def decode_published(self, topic: bytes, frames: Frames) -> list[Any]:
         """Decode a published message, and return ``[value]``.
@@ -102,7 +117,7 @@ class FrameCodec:
         return frame
 
 
-class ValueCodec(FrameCodec):
+class ValueCodec(FrameCodec[Any]):
     """A codec that sends one value per message, and validates each received value.
 
     Values are serialized like the arguments of zmesh functions. A numpy array is sent as two frames instead: a JSON
@@ -199,7 +214,7 @@ def _array_of(header: bytes, data: bytes) -> Any:
         raise PeerError(f"expected one value, but the message has 2 frames that are no array: {_SAME_CODEC}") from None
 
 
-def codec_of(given: object, max_frame_bytes: int) -> FrameCodec:
+def codec_of(given: object, max_frame_bytes: int) -> FrameCodec[Any]:
     """Create the codec that a ``codec=`` argument selects. Raises ``ConfigurationError`` if it is invalid."""
     if given is None:
         return FrameCodec(max_frame_bytes)

@@ -1,4 +1,4 @@
-"""pyright sees the signatures of remotes. ``make check`` has mypy look at the same files."""
+"""pyright sees the signatures of remotes, and the types of codecs. ``make check`` has mypy look at the same files."""
 
 import importlib.util
 import json
@@ -20,7 +20,12 @@ def folder_of(package):
 def test_pyright_accepts_the_examples_and_rejects_exactly_the_wrong_calls(tmp_path):
     files = [
         ROOT / "tests" / f"{name}.py"
-        for name in ("functions/typed_program", "client/typed_clients", "topics/typed_topics")
+        for name in (
+            "functions/typed_program",
+            "client/typed_clients",
+            "topics/typed_topics",
+            "patterns/typed_patterns",
+        )
     ]
     files += [ROOT / "examples" / f"{name}.py" for name in ("web_app", "telemetry")]
     for number, file in enumerate(files):
