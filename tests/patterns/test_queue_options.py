@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 
 import pytest
@@ -111,6 +112,20 @@ async def test_a_longer_linger_period_delivers_everything_without_a_warning(is_a
 
 
 @on_event_loop
+async def test_nothing_is_watched_on_a_shared_context_once_the_messages_are_sent(is_async, tmp_path, caplog):
+    async with staged(is_async, tmp_path) as stage:
+        context = stage.stack.enter_context(zmq.Context())
+        publisher = await stage.open("PlainPublisher", ANYWHERE, options={zmq.LINGER: 600_000}, context=context)
+        subscriber = bare_subscriber(stage, {})
+        subscriber.connect(publisher.endpoint())
+        await subscribe(publisher, subscriber)
+        publish_pictures(publisher)
+        await close(stage, publisher)
+        await until(lambda: all("linger" not in thread.name for thread in threading.enumerate()), "the watch has ended")
+    assert not caplog.messages
+
+
+@on_event_loop
 async def test_no_linger_period_causes_no_warning(is_async, tmp_path, caplog):
     async with staged(is_async, tmp_path) as stage:
         publisher = await stage.open("PlainPublisher", ANYWHERE, options={zmq.LINGER: 0})
@@ -205,6 +220,20 @@ async def has_lost_its_connection(stage, publisher):
 
 
 @on_event_loop
+async def test_a_publisher_that_blocks_its_event_loop_still_notices_an_outage(is_async, tmp_path, caplog):
+    endpoint = free_endpoint()
+    async with staged(is_async, tmp_path) as stage:
+        publisher = await stage.open("PlainPublisher", endpoint, bind=False)
+        subscriber, _ = await subscriber_at(stage, endpoint)
+        await stage.call(publisher.wait, None, 1, PATIENCE_S)
+        subscriber.close()
+        give_up_at = time.monotonic() + PATIENCE_S
+        while not caplog.messages and time.monotonic() < give_up_at:
+            publisher.publish(b"news")
+    assert "options={zmq.IMMEDIATE: 0}" in caplog.text
+
+
+@on_event_loop
 async def test_a_publisher_that_waits_for_its_restarted_subscriber_does_not_warn(is_async, tmp_path, caplog):
     endpoint = free_endpoint()
     async with staged(is_async, tmp_path) as stage:
@@ -277,6 +306,7 @@ async def test_a_full_subscriber_bounds_its_memory_idles_and_still_reads_other_p
         # ZeroMQ holds 25 + 5 messages, and the subscriber's buffer 32 MiB.
         assert 30 <= sent <= 38
         await asyncio.sleep(0.1)
+        flooding.close()  # ZeroMQ signals this to the full socket.
         began = time.thread_time()
         await asyncio.sleep(0.3)
         assert time.thread_time() - began < 0.1

@@ -20,10 +20,10 @@ pytestmark = [pytest.mark.system, pytest.mark.slow]
 TC = shutil.which("tc", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") or "tc"
 
 
-def lay_slow_link(near: Machine, far: Machine, name: str, subnet: str) -> None:
+def lay_slow_link(near: Machine, far: Machine, name: str, subnet: str, rate: str = slow_link.RATE) -> None:
     near.wire(far, name, subnet)
     for machine in (near, far):
-        shaper = ["tbf", "rate", slow_link.RATE, "burst", "8kb", "latency", "100ms"]
+        shaper = ["tbf", "rate", rate, "burst", "8kb", "latency", "100ms"]
         subprocess.run(machine.inside([TC, "qdisc", "replace", "dev", name, "root", *shaper]), check=True)
 
 
