@@ -154,6 +154,7 @@ class MemberEventHandler:
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
         self._update_registry(notice)
+        self._agent_manager.queues.peer_changed(record.node_id)
         self._partitions.take(event)
         # ``has_ended`` means that the node's process is known to have ended, and is not merely silent.
         if event.kind is MemberEventKind.LEFT and event.has_ended:
@@ -198,6 +199,7 @@ class MemberEventHandler:
 
     def _expel(self, node_id: str, reason: str) -> None:
         """Close everything that concerns a revoked node, and forget its address."""
+        self._agent_manager.queues.peer_changed(node_id)
         self._links.forget_peer(node_id, reason)
         self._give_up(node_id, reason)
 

@@ -69,6 +69,7 @@ from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.held_messages import HeldMessages
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
@@ -145,6 +146,7 @@ class AgentManager:
         own_record: PublishedRecord,
         control: LoadChannel,
         peers: InitialSync,
+        rpc: NodeRpc,
     ) -> None:
         """Create a manager without agents.
 
@@ -176,7 +178,7 @@ class AgentManager:
         self._plane = plane
         cycles = CycleLimiter(runtime, plane.mailboxes)
         self._cyclic_sender = CyclicSender(plane, self.router, cycles)
-        self.queues = Queues(plane, registry, self.router, cycles, self._append)
+        self.queues = Queues(plane, registry, self.router, cycles, self._append, rpc, resume_window_s)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         # The docstring of ``agent.py`` explains how senders ask the pacer whether to flush at once.

@@ -36,10 +36,8 @@ QUIET_CAUSES: Final = frozenset(
 )
 # The arguments are the outcome and an explanatory detail.
 OnOutcome = Callable[[str, str], None]
-# Only records of these kinds count as lost. Others are internal, or are durable messages, which are sent again.
-USERS_KINDS: Final = frozenset(
-    (Kind.MESSAGE, Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.STREAM, Kind.ITEM, Kind.QUEUED)
-)
+# Only records of these kinds count as lost. Others are internal, or are durable or queued, and so are sent again.
+USERS_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.STREAM, Kind.ITEM))
 # If a record of these kinds is lost, its caller gets an exception.
 REQUEST_KINDS: Final = frozenset((Kind.REQUEST, Kind.STREAM))
 

@@ -383,6 +383,7 @@ class Node:
             own_record=self.own_record,
             control=self.control,
             peers=self.initial_sync,
+            rpc=self.rpc,
         )
 
     def _make_state_host(self) -> StateHost:

@@ -1031,7 +1031,7 @@ class Link(FrameOutbox):
     def _record_unacknowledged_as_lost(self, error: NetworkError) -> None:
         unacknowledged = without_interleaving(_unacknowledged_record_groups(self))
         lost = [(first, record_group) for first, record_group in unacknowledged if first not in self.moved]
-        # The caller of a request gets an exception, and ``QueueSender`` redelivers or reports a queued message.
+        # The caller of a request gets an exception.
         warns = any(record_group.kind is Kind.MESSAGE for _, record_group in lost)
         for first, count, from_agent, to_agent in messages_among(lost):
             self._runtime.losses.record(

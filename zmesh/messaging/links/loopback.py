@@ -310,7 +310,7 @@ class LocalOutbox(Outbox):
         kinds = {record_group.kind for record_group in self.take_record_groups()}
         if lost:
             # The caller of a request gets an exception.
-            warns = Kind.MESSAGE in kinds or Kind.QUEUED in kinds
+            warns = Kind.MESSAGE in kinds
             self._runtime.losses.record(
                 LossCause.AGENT_CLOSED, self.receipt_prefix, first, lost, detail=str(error), warns=warns
             )

@@ -156,7 +156,7 @@ async def test_a_throttled_publisher_that_pauses_may_burst_only_one_window(mesh)
 async def test_a_slow_queue_member_that_stays_away_is_given_up_with_a_warning(mesh, caplog):
     a, b = await nodes(mesh, "ab")
     await Reader().as_function(b, "savers")
-    writer = Writer(a, 200, pause_s=0.01)
+    writer = Writer(a, 600, pause_s=0.003)
     await asyncio.sleep(5)
     mesh.power_off("b")
     await asyncio.wait_for(writer.done, 23)

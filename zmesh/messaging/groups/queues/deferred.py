@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import islice, takewhile
+from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import MessageFailed, PeerLost
 from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
-from zmesh.messaging.groups.queues.sender import STALL_CHECK_S, QueuedMessage, QueueSender
+from zmesh.messaging.groups.queues.outages import Outages
+from zmesh.messaging.groups.queues.sender import NOT_SENT_AT_EXIT, STALL_CHECK_S, QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
@@ -30,6 +32,11 @@ from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
 from zmesh.registry.registry import Registry
 
+KEPT_WINDOWS: Final = 32
+FRAME_OVERHEAD_BYTES: Final = 512
+# A node that has returned is asked about this many messages at once.
+MAX_QUESTIONS: Final = 64
+
 QueueAndPriority = tuple[tuple[str, str], int]
 
 
@@ -37,19 +44,43 @@ class DeferredQueue(Struct):
     """The messages of one queue group and priority that wait for room, and the task that sends them."""
 
     task: asyncio.Task[None]
-    messages: deque[QueuedMessage]
+    messages: deque[QueuedMessage] = field(default_factory=deque)
     size: int = 0
+    # The task is working on these messages, so they must not be dropped.
+    in_progress: Sequence[QueuedMessage] = ()
+    # This wakes the task when a node may have returned, or the first message is added.
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     # Publishers wait for an unreachable member until this time.
     wait_until: float | None = None
+    # After an outage, publishers add messages without waiting while ``kept_bytes`` is below this.
+    ceiling_bytes: int = 0
 
-    def append(self, message: QueuedMessage) -> None:
-        self.messages.append(message)
+    @property
+    def kept_bytes(self) -> int:
+        return self.size + len(self.messages) * FRAME_OVERHEAD_BYTES
+
+    def add(self, message: QueuedMessage, *, is_oldest: bool = False) -> None:
+        if not self.messages:
+            self.wakeup.set()
+        if is_oldest:
+            self.messages.appendleft(message)
+        else:
+            self.messages.append(message)
+        message.is_deferred = True
         self.size += len(message.envelope)
 
-    def pop_oldest(self) -> QueuedMessage:
-        message = self.messages.popleft()
+    def remove(self, message: QueuedMessage) -> None:
+        """Remove a message that is near the front."""
+        self.messages.remove(message)
+        message.is_deferred = False
         self.size -= len(message.envelope)
-        return message
+
+    async def sleep(self) -> None:
+        """Wait for ``wakeup``, but at most for ``STALL_CHECK_S``."""
+        self.wakeup.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STALL_CHECK_S):
+                await self.wakeup.wait()
 
 
 class DeferredMessages:
@@ -61,12 +92,18 @@ class DeferredMessages:
     First, a member's handler publishes to its own queue group, which is full. The handler must not wait: if all members
     did so, none would make room.
 
-    Second, a message finds no room while all members are unreachable. It is kept because the members may return within
-    the resume window, the time for which a link keeps its session during an outage.
+    Second, all members are unreachable, but may return. The messages that were in flight then come first. All such
+    queue groups together keep up to ``KEPT_WINDOWS`` windows, beyond which the largest backlog loses its oldest ones.
     """
 
     def __init__(
-        self, plane: DataPlane, registry: Registry, router: Router, cycles: CycleLimiter, sender: QueueSender
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        router: Router,
+        cycles: CycleLimiter,
+        sender: QueueSender,
+        outages: Outages,
     ) -> None:
         self._runtime = plane.runtime
         self._links = plane.links
@@ -74,10 +111,12 @@ class DeferredMessages:
         self._router = router
         self._sender = sender
         self._cycles = cycles
+        self._outages = outages
         self._deferred: dict[QueueAndPriority, DeferredQueue] = {}
+        sender.outage_buffer = self
 
     def are_ahead_of(self, message: QueuedMessage) -> bool:
-        """Whether messages of the same queue group and priority are deferred."""
+        """Whether messages of the same queue group and priority are deferred, or have just filled its members."""
         return (message.queue, message.options.priority) in self._deferred
 
     def queues_joined_by(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
@@ -118,6 +157,10 @@ class DeferredMessages:
     def defer_or_drop(self, message: QueuedMessage) -> None:
         """Keep a message that was published with ``wait=False``, or drop it if a window of them is kept already."""
         deferred = self._deferred.get((message.queue, message.options.priority))
+        is_below_ceiling = deferred is not None and deferred.kept_bytes < deferred.ceiling_bytes
+        if is_below_ceiling or self._outages.is_unreachable(message.queue):
+            self.keep(message)
+            return
         held_bytes = 0 if deferred is None else deferred.size + len(deferred.messages) * MESSAGE_OVERHEAD_BYTES
         if held_bytes < self._runtime.window_bytes:
             self._append_deferred(message)
@@ -125,69 +168,121 @@ class DeferredMessages:
         topic, name = message.queue
         text = f"the queue group {name!r} of {topic!r} was full, and the message was published with wait=False"
         self._runtime.losses.record(LossCause.OVERFLOW, "", 0, detail=text, from_agent=message.from_agent, warns=False)
-        # The message has no slot, but ``end`` frees one.
-        self._sender.slots.take()
-        self._sender.end(message, MessageFailed("", LossCause.OVERFLOW, text))
+        message.finish(MessageFailed("", LossCause.OVERFLOW, text))
 
     def _members_of(self, queue: tuple[str, str]) -> list[AgentLocation]:
         return [AgentLocation(node_id, agent_id) for agent_id, node_id, _ in self._registry.members(queue)]
 
     def count_by_node(self) -> Counter[str]:
-        """Count, for each node, the messages that are deferred for the queue groups of its agents."""
+        """Count, for each node, the messages that are deferred for its agents' queue groups, and that no node has."""
         counts: Counter[str] = Counter()
         for (queue, _), deferred in self._deferred.items():
-            counts.update({member.node_id: len(deferred.messages) for member in self._members_of(queue)})
-        return counts
+            count = len(deferred.messages) - sum(map(_is_acknowledged, _sent_before(deferred)))
+            node_ids = [member.node_id for member in self._members_of(queue)] + self._outages.absent_nodes_of(queue)
+            counts.update(dict.fromkeys(node_ids, count))
+        return +counts
 
-    def is_unreachable(self, queue: tuple[str, str]) -> bool:
-        """Whether a queue group has members, but only on nodes that are presumed dead."""
-        members = self._registry.members(queue)
-        return bool(members) and all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
+    async def wait_behind(self, message: QueuedMessage) -> bool:
+        """Wait until a message may join the deferred ones (True), or until those have been sent (False).
 
-    async def wait_behind(self, message: QueuedMessage) -> None:
-        """Wait until the deferred messages are sent.
-
-        If the queue group is unreachable, this normally returns at once. But if a member's mailbox was full, the
-        publisher is faster than that member, and would overrun the buffer. It then waits up to ``MAX_OUTAGE_S`` for a
-        member to return.
+        The backlog of an outage delays no publisher that the members keep up with. A faster publisher waits once it has
+        added a window to the backlog. Each such wait also lowers the limit, so that the backlog ends eventually.
         """
-        queue = message.queue
-        deferred = self._deferred[queue, message.options.priority]
-        clock = self._runtime.clock
-        if deferred.wait_until is None and self.is_unreachable(queue) and self._has_full_member(queue):
-            deferred.wait_until = clock() + MAX_OUTAGE_S
-        while self.is_unreachable(queue):
-            may_wait = deferred.wait_until is not None and clock() < deferred.wait_until
-            if not may_wait or self._sender.has_left:
-                return
-            await asyncio.sleep(STALL_CHECK_S)
-        if deferred.messages:
-            await deferred.messages[-1].next_change().wait()
+        key = message.queue, message.options.priority
+        deferred = self._deferred[key]
+        if not deferred.messages:
+            return True
+        last = deferred.messages[-1]
+        if not self._outages.is_unreachable(message.queue) and deferred.kept_bytes >= deferred.ceiling_bytes:
+            deferred.ceiling_bytes -= len(message.envelope) + FRAME_OVERHEAD_BYTES
+        while last.is_deferred:
+            if self._outages.is_unreachable(message.queue):
+                if not self._waits_for_return(deferred, message.queue):
+                    return True
+            elif deferred.kept_bytes < deferred.ceiling_bytes:
+                return True
+            awaited = deferred.messages[0] if deferred.ceiling_bytes > 0 else last
+            # The timeout lets this task notice an outage.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STALL_CHECK_S):
+                    await awaited.next_change().wait()
+        # Other publishers may have added to an outage's backlog meanwhile, which this message must not overtake.
+        return self._deferred.get(key) is deferred and deferred.ceiling_bytes > 0
 
-    def _has_full_member(self, queue: tuple[str, str]) -> bool:
+    def _waits_for_return(self, deferred: DeferredQueue, queue: tuple[str, str]) -> bool:
+        """Whether publishers wait in an outage.
+
+        They do for up to ``MAX_OUTAGE_S`` if a member's mailbox was full, because they would soon overrun the buffer.
+        """
+        now = self._runtime.clock()
+        if deferred.wait_until is None and any(self._fullness_of(queue)):
+            deferred.wait_until = now + MAX_OUTAGE_S
+        if deferred.wait_until is None or now >= deferred.wait_until or self._sender.has_left:
+            return False
+        deferred.ceiling_bytes = 0
+        return True
+
+    def _fullness_of(self, queue: tuple[str, str]) -> list[bool]:
+        """Return, for each member, whether its node has reported a full mailbox."""
         links = ((agent_id, self._links.get(node_id)) for agent_id, node_id, _ in self._registry.members(queue))
-        return any(link is not None and agent_id in link.full_mailboxes for agent_id, link in links)
+        return [link is not None and agent_id in link.full_mailboxes for agent_id, link in links]
 
-    def defer_until_reachable(self, message: QueuedMessage) -> None:
-        """Keep a message for an unreachable queue group.
+    # -- outages -------------------------------------------------------------------------------------------------------
 
-        If ``window_bytes`` are already kept, the message is recorded as lost instead, so that no publisher has to wait.
-        """
-        held_bytes = self._backlog_bytes((message.queue, message.options.priority))
-        if self.is_unreachable(message.queue) and held_bytes < self._runtime.window_bytes:
-            message.tried = ()
-            self._append_deferred(message)
-            return
+    def awaits_return(self, queue: tuple[str, str]) -> bool:
+        """Whether no member of a queue group is reachable, and one of them may return."""
+        is_awaited = bool(self._outages.absent_nodes_of(queue)) and not self._sender.has_left
+        return is_awaited and self._outages.is_unreachable(queue)
 
-        node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
-        self._lose_unsent(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
+    def keep_sent(self, messages: Sequence[QueuedMessage], *, are_oldest: bool) -> None:
+        """Keep messages that were in flight when an outage began."""
+        for message in reversed(messages) if are_oldest else messages:
+            self.keep(message, is_oldest=are_oldest)
 
-    def _lose_unsent(self, message: QueuedMessage, error: PeerLost) -> None:
-        # The message has no slot, but ``lose`` frees one.
-        self._sender.slots.take()
-        self._sender.lose(message, error)
+    def keep(self, message: QueuedMessage, *, is_oldest: bool = False) -> None:
+        """Add a message to the backlog of an outage. This never waits."""
+        message.tried = ()
+        deferred = self._append_deferred(message, is_oldest=is_oldest)
+        if self._outages.is_unreachable(message.queue):
+            deferred.ceiling_bytes = deferred.kept_bytes + self._runtime.window_bytes
+            self._drop_excess()
 
-    def _append_deferred(self, message: QueuedMessage) -> None:
+    def _drop_excess(self) -> None:
+        limit_bytes = KEPT_WINDOWS * self._runtime.window_bytes
+        backlogs = [deferred for deferred in self._deferred.values() if deferred.ceiling_bytes > 0]
+        while sum(deferred.kept_bytes for deferred in backlogs) > limit_bytes:
+            largest = max(backlogs, key=lambda deferred: deferred.kept_bytes)
+            oldest = next((message for message in largest.messages if message not in largest.in_progress), None)
+            if oldest is None:
+                return
+            problem = f"was unreachable, and this node keeps only {limit_bytes / 2**20:g} MiB for queue groups"
+            self._lose(largest, oldest, LossCause.PEER_LOST, problem)
+
+    def _lose(self, deferred: DeferredQueue, message: QueuedMessage, cause: LossCause, problem: str) -> None:
+        deferred.remove(message)
+        self._sender.record_loss(message, cause, problem)
+        _, name = message.queue
+        message.finish(PeerLost(f"the queue group {name!r} {problem}"))
+
+    def peer_changed(self) -> None:
+        for deferred in self._deferred.values():
+            deferred.wakeup.set()
+
+    async def _wait_for_return(self, deferred: DeferredQueue, queue: tuple[str, str]) -> None:
+        """Wait while a queue group is unreachable. Receipts wait only for as long as the registry lists its members."""
+        has_failed_receipts = False
+        while self._outages.is_unreachable(queue):
+            if not has_failed_receipts and not self._registry.members(queue):
+                has_failed_receipts = True
+                for message in deferred.messages:
+                    message.fail_receipt(PeerLost("no member of the queue group has been reachable for a long time"))
+            # A new member on this node, and the end of an absence, cause no wake-up.
+            await deferred.sleep()
+        deferred.wait_until = None
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def _append_deferred(self, message: QueuedMessage, *, is_oldest: bool = False) -> DeferredQueue:
         key = message.queue, message.options.priority
         if key not in self._deferred:
             # The sender's fast path builds new messages from these templates, and would overtake the deferred ones.
@@ -197,8 +292,9 @@ class DeferredMessages:
             context = copy_context()
             context.run(OVERDRAWN.set, None)
             task = context.run(self._runtime.tasks.spawn, self._send_deferred(key))
-            self._deferred[key] = DeferredQueue(task, deque())
-        self._deferred[key].append(message)
+            self._deferred[key] = DeferredQueue(task)
+        self._deferred[key].add(message, is_oldest=is_oldest)
+        return self._deferred[key]
 
     def _backlog_bytes(self, key: QueueAndPriority) -> int:
         """Return the size of the deferred messages, plus a fixed overhead for each.
@@ -215,57 +311,93 @@ class DeferredMessages:
     async def _send_deferred(self, key: QueueAndPriority) -> None:
         deferred = self._deferred[key]
         queue, _ = key
-        while deferred.messages:
-            if self.is_unreachable(queue):
-                # Publishers may be waiting behind any of these messages.
-                for message in deferred.messages:
-                    message.notify_change()
-                await asyncio.sleep(STALL_CHECK_S)
-                continue
-            if self._sender.slots.has_free:
-                self._sender.slots.take()
+        while deferred.messages or self._has_filled_members(deferred, queue):
+            if not deferred.messages:
+                await deferred.sleep()
+            elif self._outages.is_unreachable(queue):
+                await self._wait_for_return(deferred, queue)
+            elif deferred.messages[0].copies:
+                await self._skip_arrived(deferred)
             else:
-                await self._sender.slots.wait_and_take()
-            await self._send_oldest(deferred)
+                await self._send_oldest(deferred)
+            deferred.in_progress = ()
+            lowered_bytes = deferred.kept_bytes + self._runtime.window_bytes
+            deferred.ceiling_bytes = min(deferred.ceiling_bytes, lowered_bytes)
         del self._deferred[key]
 
-    async def _send_oldest(self, deferred: DeferredQueue) -> None:
-        """Send the first message, for which the caller has taken a slot. It stays if its members are unreachable."""
-        message = deferred.messages[0]
-        is_sent = await self._sender.send(message)
-        may_retry = not is_sent and not self._sender.is_handing_over
-        if may_retry and self.is_unreachable(message.queue):
-            message.tried = ()
-            self._sender.slots.free(1)
+    def _has_filled_members(self, deferred: DeferredQueue, queue: tuple[str, str]) -> bool:
+        """Whether the end of an outage's backlog fills all mailboxes, which must not delay publishers either."""
+        fullness = self._fullness_of(queue) if deferred.ceiling_bytes > 0 else []
+        return bool(fullness) and all(fullness)
+
+    async def _skip_arrived(self, deferred: DeferredQueue) -> None:
+        """Of the oldest messages, which were in flight when an outage began, remove those that a member has."""
+        messages = deferred.in_progress = list(islice(_sent_before(deferred), MAX_QUESTIONS))
+        answers = await self._outages.have_arrived(messages)
+        if answers is None:
+            await asyncio.sleep(STALL_CHECK_S)
             return
-        deferred.pop_oldest()
-        if is_sent:
-            message.notify_change()
+        for message, has_arrived in zip(messages, answers, strict=True):
+            message.copies = ()
+            if has_arrived:
+                deferred.remove(message)
+                message.finish(message.error)
+
+    async def _send_oldest(self, deferred: DeferredQueue) -> None:
+        """Send the first message. It stays if its members are unreachable."""
+        slots = self._sender.slots
+        if not slots.has_free:
+            await slots.wait_and_take()
+            # An outage may have changed the messages meanwhile.
+            if not deferred.messages or deferred.messages[0].copies:
+                slots.free(1)
+                return
         else:
-            self._sender.lose(message, PeerLost("the members have gone while the message waited for room"))
+            slots.take()
+        message = deferred.messages[0]
+        deferred.in_progress = (message,)
+        is_sent = await self._sender.send(message)
+        if is_sent:
+            deferred.remove(message)
+            # The receipt may have failed during an outage.
+            message.is_over = False
+            message.error = None
+            message.notify_change()
+            return
+        slots.free(1)
+        if self._outages.is_unreachable(message.queue):
+            message.tried = ()
+        else:
+            self._lose(deferred, message, LossCause.UNKNOWN_AGENT, "has no subscriber left to handle the message")
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Send the deferred messages to members on other nodes, even to full ones, because this node is leaving."""
-        if not self._deferred:
-            return
-        await cancel_and_wait([deferred.task for deferred in self._deferred.values()])
-        self._sender.is_handing_over = True
-        local_members = tuple(self._router.on_nodes([self._runtime.node_id]))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                for key, deferred in list(self._deferred.items()):
-                    queue, _ = key
-                    if self.is_unreachable(queue):
-                        continue
-                    while deferred.messages:
-                        deferred.messages[0].tried = local_members
-                        self._sender.slots.take()
-                        await self._send_oldest(deferred)
-                    del self._deferred[key]
+        """Send the deferred messages to members on other nodes, even to full ones, because this node is leaving.
+
+        Waits up to ``timeout_s`` for the reachable queue groups. Sending then continues until the node is closed.
+        """
+        self._sender.hand_over()
+        for deferred in self._deferred.values():
+            deferred.ceiling_bytes = 0
+            deferred.wakeup.set()
+        is_unreachable = self._outages.is_unreachable
+        if tasks := [deferred.task for (queue, _), deferred in self._deferred.items() if not is_unreachable(queue)]:
+            await asyncio.wait(tasks, timeout=timeout_s)
 
     def close(self) -> None:
         for deferred in self._deferred.values():
             deferred.task.cancel()
-            for message in deferred.messages:
-                self._lose_unsent(message, PeerLost("this node left the mesh while the message waited for room"))
+            for message in list(deferred.messages):
+                if _is_acknowledged(message):
+                    deferred.remove(message)
+                else:
+                    self._lose(deferred, message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
         self._deferred.clear()
+
+
+def _sent_before(deferred: DeferredQueue) -> Iterator[QueuedMessage]:
+    """Iterate over the oldest messages, as far as they were in flight when an outage began."""
+    return takewhile(lambda message: message.copies, deferred.messages)
+
+
+def _is_acknowledged(message: QueuedMessage) -> bool:
+    return any(copy.outbox.is_acknowledged(copy.number) for copy in message.copies)

@@ -14,9 +14,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority
+from zmesh.errors import PeerLost
 from zmesh.messaging.groups.queues.deferred import DeferredMessages
+from zmesh.messaging.groups.queues.outages import Outages
 from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OWNER
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -43,18 +46,30 @@ class Queues:
         router: Router,
         cycles: CycleLimiter,
         append: Callable[[Route, bytes], Awaitable[int]],
+        rpc: NodeRpc,
+        resume_window_s: float,
     ) -> None:
         self._runtime = plane.runtime
         self._mailboxes = plane.mailboxes
         self._requests = plane.requests
         self._registry = registry
+        self._outages = Outages(plane, registry, rpc, resume_window_s)
         # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
-        self.of = registry.table.index.queues_of
+        self.listed_of = registry.table.index.queues_of
+        # During an outage, this also returns those whose members are absent. See ``peer_changed``.
+        self.of: Callable[[str], list[tuple[str, str]]] = self.listed_of
         # ``append`` adds a payload to the outbox of a route, and may wait for room there.
         self.sender = QueueSender(plane, registry, router, append)
         # ``cycles`` limits the work that a handler may create for its own agent.
-        self.deferred = DeferredMessages(plane, registry, router, cycles, self.sender)
+        self.deferred = DeferredMessages(plane, registry, router, cycles, self.sender, self._outages)
         plane.runtime.on_close.append(self._close)
+
+    def peer_changed(self, node_id: str) -> None:
+        """Update the outages after a change of a peer's entry in the registry."""
+        self._outages.peer_changed(node_id)
+        # Publishing calls ``of`` for most messages, and pays for the second lookup only during an outage.
+        self.of = self._outages.queues_of if self._outages.absent else self.listed_of
+        self.deferred.peer_changed()
 
     def has_member_on(self, queue: tuple[str, str], node_id: str, incarnation: int) -> bool:
         """Whether the registry lists a member of a queue group in this process of a node, healthy or not."""
@@ -87,50 +102,14 @@ class Queues:
         handler_mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
-            if (options.is_droppable or handler_mailbox is not None) and await self._defer(handler_mailbox, message):
+            # Receipts do not wait for members that the registry has forgotten.
+            has_receipt = not self._outages.absent or queue in self.listed_of(group)
+            is_deferred = (options.is_droppable or handler_mailbox is not None) and await self._defer(
+                handler_mailbox, message
+            )
+            is_member = handler_mailbox is not None and bool(self.deferred.queues_joined_by(handler_mailbox))
+            if (is_deferred or await self._send_or_keep(message, is_from_member=is_member)) and has_receipt:
                 queued.append(message)
-                continue
-
-            # The message must not overtake deferred ones. Wait for those, or join them if no member is reachable.
-            if self.deferred.are_ahead_of(message):
-                await self.deferred.wait_behind(message)
-            if self.deferred.are_ahead_of(message) and self.deferred.is_unreachable(queue):
-                self.deferred.defer_until_reachable(message)
-                queued.append(message)
-                continue
-
-            # A handler whose agent has joined any queue group takes a slot even beyond the limit. Waiting could
-            # deadlock, because the messages in that agent's own mailbox may occupy all slots.
-            if self.sender.slots.has_free or (
-                handler_mailbox is not None and self.deferred.queues_joined_by(handler_mailbox)
-            ):
-                self.sender.slots.take()
-            else:
-                await self.sender.slots.wait_and_take()
-            try:
-                is_sent = await self.sender.send(message)
-            except BaseException:
-                # Ending a message also frees its slot.
-                self.sender.end(message)
-                raise
-
-            if is_sent:
-                queued.append(message)
-                is_plain = not (key or trace or options.is_droppable) and options.priority is MessagePriority.NORMAL
-                is_plain_to_only_queue = is_plain and self.of(group) == [queue]
-                if is_plain_to_only_queue and not self.deferred.are_ahead_of(message):
-                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``, which appends their
-                    # payloads to this envelope.
-                    empty_envelope = group.encode() + b"\0\0"
-                    self.sender.templates[group] = replace(message, envelope=empty_envelope, destination=None)
-            elif message.tried:
-                # Members were tried, but none could be reached. Keep the message in case one returns.
-                self.sender.slots.free(1)
-                self.deferred.defer_until_reachable(message)
-                queued.append(message)
-            else:
-                # There is no receiver, because the publisher is the queue group's only member.
-                self.sender.end(message)
         return queued
 
     async def _defer(self, handler_mailbox: Mailbox | None, message: QueuedMessage) -> bool:
@@ -144,6 +123,53 @@ class Queues:
             await self.deferred.defer_until_room(handler_mailbox, message)
             return True
         return False
+
+    async def _send_or_keep(self, message: QueuedMessage, *, is_from_member: bool) -> bool:
+        """Send a message, or keep it because of an outage. Returns False if it has no receiver."""
+        if self.deferred.are_ahead_of(message):
+            # The message must not overtake the deferred ones.
+            must_join = await self.deferred.wait_behind(message)
+        else:
+            must_join = bool(self._outages.absent) and self._outages.is_unreachable(message.queue)
+        if must_join:
+            self.deferred.keep(message)
+            return True
+
+        # A handler whose agent has joined any queue group takes a slot even beyond the limit. Waiting could deadlock,
+        # because the messages in that agent's own mailbox may occupy all slots.
+        if self.sender.slots.has_free or is_from_member:
+            self.sender.slots.take()
+        else:
+            await self.sender.slots.wait_and_take()
+        try:
+            is_sent = await self.sender.send(message)
+        except BaseException:
+            # Ending a message also frees its slot.
+            self.sender.end(message)
+            raise
+
+        if is_sent:
+            self._use_as_template(message)
+        elif self._outages.is_unreachable(message.queue) and not self.sender.has_left:
+            self.deferred.keep(message)
+            self.sender.slots.free(1)
+        elif message.tried:
+            self.sender.lose(message, PeerLost(f"node {message.tried[-1].node_id} was lost"))
+        else:
+            # There is no receiver, because the publisher is the queue group's only member.
+            self.sender.end(message)
+            return False
+        return True
+
+    def _use_as_template(self, message: QueuedMessage) -> None:
+        """Let similar messages take the fast path, ``QueueSender.publish_at_once``, if this one is plain."""
+        group = message.group
+        options = message.options
+        empty_envelope = group.encode() + b"\0\0"
+        has_key = not message.envelope.startswith(empty_envelope)
+        is_plain = not (has_key or message.trace or options.is_droppable) and options.priority is MessagePriority.NORMAL
+        if is_plain and self.of(group) == [message.queue] and not self.deferred.are_ahead_of(message):
+            self.sender.templates[group] = replace(message, envelope=empty_envelope, destination=None)
 
     def unconfirmed(self) -> Counter[str]:
         """Count, for each peer, the messages that it has not acknowledged, or that are deferred for its members."""

@@ -15,12 +15,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
+from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
 from zmesh.messaging.groups.topics import NO_SENDER, PublishedTopic
@@ -41,11 +41,20 @@ from zmesh.registry.registry import Registry
 MAX_UNHANDLED: Final = 4096
 # A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
 STALL_CHECK_S: Final = 1.0
+NOT_SENT_AT_EXIT: Final = "had not confirmed the message when this node left the mesh"
 REMEDY: Final = "publish with durable=True to keep events until a member has handled them"
 # After these outcomes, the message goes to another member.
 REDELIVERED_AFTER: Final = frozenset(
     (LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST)
 )
+
+
+class SentCopy(Struct, frozen=True):
+    """A record that was sent to a node which was then lost. That node may have it, or may still get it."""
+
+    node_id: str
+    outbox: Outbox
+    number: int
 
 
 class QueuedMessage(Struct, eq=False):
@@ -69,6 +78,8 @@ class QueuedMessage(Struct, eq=False):
     # The message was last appended to this outbox, with this record number.
     outbox: Outbox | None = None
     number: int = 0
+    copies: tuple[SentCopy, ...] = ()
+    is_deferred: bool = False
     is_reclaimed: bool = False  # Its member has been asked to return it.
     is_over: bool = False
     # This is true if this node shut down before it learned whether the message was handled.
@@ -89,6 +100,20 @@ class QueuedMessage(Struct, eq=False):
         self.changed = None
         if changed is not None:
             changed.set()
+
+    def fail_receipt(self, error: NetworkError) -> None:
+        """Tell those who wait for a kept message that its outcome is unknown, so that they do not wait for long."""
+        self.is_over = True
+        self.error = error
+        self.notify_change()
+
+    def finish(self, error: NetworkError | None = None) -> None:
+        """Wake the tasks that wait for the message's outcome."""
+        self.is_over = True
+        self.error = error
+        self.envelope = b""
+        if self.changed is not None:
+            self.notify_change()
 
     def next_change(self) -> asyncio.Event:
         if self.changed is None:
@@ -154,11 +179,12 @@ class QueueSlots:
     def __init__(self, runtime: NodeRuntime) -> None:
         self._runtime = runtime
         self.taken = 0
+        self._limit: float = MAX_UNHANDLED
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     @property
     def has_free(self) -> bool:
-        return self.taken < MAX_UNHANDLED
+        return self.taken < self._limit
 
     def take(self) -> None:
         """Take a slot, even beyond the limit. ``QueueSender.end`` frees it."""
@@ -178,11 +204,23 @@ class QueueSlots:
     def free(self, count: int) -> None:
         """Let the longest-waiting publishers send a message each. Any further slots become free."""
         self.taken -= count
-        while self._waiting and self.taken < MAX_UNHANDLED:
+        while self._waiting and self.taken < self._limit:
             slot = self._waiting.popleft()
             if not slot.done():
                 slot.set_result(None)
                 self.taken += 1
+
+    def lift_limit(self) -> None:
+        self._limit = inf
+        self.free(0)
+
+
+class OutageBuffer(Protocol):
+    """The part of ``DeferredMessages`` that takes the messages of a lost member, if there is no other member."""
+
+    def awaits_return(self, queue: tuple[str, str]) -> bool: ...
+
+    def keep_sent(self, messages: Sequence[QueuedMessage], *, are_oldest: bool) -> None: ...
 
 
 class QueueSender:
@@ -224,9 +262,10 @@ class QueueSender:
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._singles: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
-        # These messages were unacknowledged when their node was declared dead. If no other node gets them, they can
-        # still arrive when that node returns. They are kept only so that ``unacknowledged`` counts them.
-        self._sent_to_dead_nodes: dict[Outbox, list[QueuedMessage]] = {}
+        # These messages are on their way to another member. The values are the nodes that had them before.
+        self._redelivering: dict[QueuedMessage, str] = {}
+        # ``DeferredMessages`` sets this when it is created.
+        self.outage_buffer: OutageBuffer
 
         # -- the current iteration of the event loop
         # This maps a topic's name to its template, which has normal priority, and no key or trace headers.
@@ -242,9 +281,8 @@ class QueueSender:
         # -- shutdown
         # This is set once this node has left the mesh.
         self.has_left = False
-        # ``DeferredMessages`` holds messages that wait for a queue group. It sets this flag while the node is leaving,
-        # so that they are sent even to members whose mailboxes are full.
-        self.is_handing_over = False
+        # While this node is leaving, the messages that it holds go only to other nodes, and even to full mailboxes.
+        self._is_handing_over = False
 
         # -- backpressure and stalled members
         self.slots = QueueSlots(plane.runtime)
@@ -273,11 +311,8 @@ class QueueSender:
                 has_to_wait = not has_room(outbox, destination.agent_id)
             message.tried += (destination,)
 
-            # The chosen member's node may be presumed dead. Its link would buffer the message in case the node returns,
-            # which is acceptable only if that cannot block publishers.
-            are_slots_scarce = self.slots.taken > MAX_UNHANDLED // 2
-            could_block = has_to_wait or are_slots_scarce or len(message.envelope) > ATTACHMENT_BYTES
-            if could_block and self._registry.table.is_gone(destination.node_id):
+            is_leaving_with_node = self._is_handed_over(message) and destination.node_id == self._runtime.node_id
+            if is_leaving_with_node or self._registry.table.is_gone(destination.node_id):
                 continue
 
             # Schedule a status request, which asks the receiver to report when it has handled the message. The append
@@ -292,7 +327,7 @@ class QueueSender:
                 else:
                     number = outbox.append(route, message.envelope)
             except TimeoutError:
-                # ``_redirect_blocked_sends`` has ended the wait. This member was only full, so it may be tried again.
+                # The wait was interrupted on purpose. This member was only full, so it may be tried again.
                 destination.outstanding -= 1
                 message.tried = message.tried[:-1]
                 continue
@@ -320,7 +355,10 @@ class QueueSender:
                 # A mailbox that was full stays in ``full_mailboxes`` while its node lets this node send a limited
                 # amount, the allowance. It can take a message as long as some of that allowance is left.
                 full = outbox.full_mailboxes.get(member.agent_id)
-                if has_room(outbox, member.agent_id) or (outbox.budget > 0 and full is not None and full.has_allowance):
+                has_allowance = outbox.budget > 0 and full is not None and full.has_allowance
+                if (has_allowance or has_room(outbox, member.agent_id)) and not self._registry.table.is_gone(
+                    member.node_id
+                ):
                     return member
                 excluded.append(member)
         return None
@@ -330,7 +368,7 @@ class QueueSender:
 
         Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead.
         """
-        if self.is_handing_over:
+        if self._is_handed_over(message):
             appending = route.outbox.append_with_credit(route, message.envelope)
             return await self._requests.unless_dead(route.outbox, appending)
         # The scope has no deadline. ``_redirect_blocked_sends`` gives it one to interrupt the wait.
@@ -547,8 +585,23 @@ class QueueSender:
         """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
         self._outcomes_to_request.pop(outbox, None)
         self._split_runs(outbox)
+        kept = []
         for message in self._singles.pop(outbox, {}).values():
-            self._redeliver_soon(message, type(error)(*error.args))
+            message.copies += (SentCopy(outbox.origin.node_id, outbox, message.number),)
+            if self.outage_buffer.awaits_return(message.queue):
+                kept.append(message)
+            else:
+                self._redeliver_soon(message, type(error)(*error.args))
+        self._keep(kept, error, are_oldest=True)
+
+    def _keep(self, messages: Sequence[QueuedMessage], error: NetworkError, *, are_oldest: bool) -> None:
+        """Pass messages to the buffer for outages, in which they need no slots."""
+        for message in messages:
+            message.leave_member()
+            message.is_reclaimed = False
+            message.fail_receipt(type(error)(*error.args))
+        self.outage_buffer.keep_sent(messages, are_oldest=are_oldest)
+        self.slots.free(len(messages))
 
     @property
     def is_sending(self) -> bool:
@@ -559,30 +612,17 @@ class QueueSender:
         return any(link is not None and link.is_reachable for link in links)
 
     def unacknowledged(self) -> Counter[str]:
-        """Count, for each node, the messages that it has not acknowledged."""
-        counts: Counter[str] = Counter()
-        for outbox in self._singles | self._runs | self._sent_to_dead_nodes:
-            counts.update(outbox.origin.node_id for _ in self._unacknowledged_in(outbox))
+        """Count, for each node, the messages that it has not acknowledged, or that another member is about to get."""
+        counts = Counter(self._redelivering.values())
+        for outbox in self._singles | self._runs:
+            if outbox.closed is None:
+                unacknowledged = (number for number in self._split_runs(outbox) if not outbox.is_acknowledged(number))
+                counts.update(outbox.origin.node_id for _ in unacknowledged)
         return counts
-
-    def _unacknowledged_in(self, outbox: Outbox) -> list[QueuedMessage]:
-        """Return the messages that a node has not acknowledged, and that no other node has been sent instead."""
-        if outbox.closed is not None:
-            return []
-        # A message that another node has been sent since then has a different ``outbox``.
-        stranded = {
-            message.number: message for message in self._sent_to_dead_nodes.get(outbox, ()) if message.outbox is outbox
-        }
-        messages = stranded | self._split_runs(outbox)
-        return [message for number, message in messages.items() if not outbox.is_acknowledged(number)]
 
     def node_died(self, node_id: str) -> None:
         """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
-        # First forget the messages that earlier dead nodes have acknowledged since.
-        remaining = {outbox: self._unacknowledged_in(outbox) for outbox in self._sent_to_dead_nodes}
-        self._sent_to_dead_nodes = {outbox: messages for outbox, messages in remaining.items() if messages}
         for outbox in [outbox for outbox in self._singles | self._runs if outbox.origin.node_id == node_id]:
-            self._sent_to_dead_nodes[outbox] = self._unacknowledged_in(outbox)
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
     # -- redelivering and ending messages ------------------------------------------------------------------------------
@@ -590,10 +630,10 @@ class QueueSender:
     def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
         message.leave_member()
         if message.is_reclaimed or message.attempts < MAX_ATTEMPTS:
-            redelivery = self._runtime.tasks.spawn(self._redeliver(message, error))
-            redelivery.add_done_callback(lambda task: self.end(message, error) if task.cancelled() else None)
+            self._redelivering[message] = "" if message.outbox is None else message.outbox.origin.node_id
+            self._runtime.tasks.spawn(self._redeliver(message, error))
         else:
-            self.end(message, error)
+            self.lose(message, error)
 
     async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
         """Send a message to another queue member. If there is none, the message fails with ``error``."""
@@ -604,11 +644,16 @@ class QueueSender:
                 message.attempts += 1
                 is_sent = not self.has_left and await self.send(message)
         except Exception:
-            self.end(message, error)
+            del self._redelivering[message]
+            self.lose(message, error)
             raise
+        # If this task is cancelled instead, the node is shutting down, and ``close`` records the loss.
+        del self._redelivering[message]
         if is_sent:
             self._runtime.statistics.queued_moved += 1
             message.notify_change()
+        elif self.outage_buffer.awaits_return(message.queue):
+            self._keep([message], error, are_oldest=False)
         else:
             self.lose(message, error)
 
@@ -628,34 +673,61 @@ class QueueSender:
 
     def lose(self, message: QueuedMessage, error: NetworkError) -> None:
         """End a message for which no member is left, and record its loss."""
-        group, queue = message.queue
-        text = f"the queue group {queue!r} of group {group!r} has no subscriber left to handle the message ({error})"
-        prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
-        self._runtime.losses.record(
-            LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent, remedy=REMEDY
-        )
+        self.record_loss(message, LossCause.UNKNOWN_AGENT, f"has no subscriber left to handle the message ({error})")
         self.end(message, error)
+
+    def record_loss(self, message: QueuedMessage, cause: LossCause, problem: str, *, warns: bool = True) -> None:
+        """Record a lost message. ``problem`` completes a sentence whose subject is the queue group."""
+        group, queue = message.queue
+        self._runtime.losses.record(
+            cause,
+            message.outbox.receipt_prefix if message.outbox is not None else "",
+            message.number,
+            detail=f"the queue group {queue!r} of group {group!r} {problem}",
+            from_agent=message.from_agent,
+            remedy=REMEDY,
+            warns=warns,
+        )
 
     def end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
         """Free a message's slot, and wake the tasks that wait for its outcome."""
         message.leave_member()
-        message.is_over = True
-        message.error = error
-        message.envelope = b""
         self.slots.free(1)
-        if message.changed is not None:
-            message.notify_change()
+        message.finish(error)
+
+    # -- shutdown ------------------------------------------------------------------------------------------------------
+
+    def hand_over(self) -> None:
+        """Stop waiting for handlers, because this node is leaving. Only the credit of a link still limits sending."""
+        self._is_handing_over = True
+        self.slots.lift_limit()
+        for scope, message in list(self._blocked_sends.items()):
+            if self._is_handed_over(message):
+                del self._blocked_sends[scope]
+                scope.reschedule(self._runtime.loop.time())
+
+    def _is_handed_over(self, message: QueuedMessage) -> bool:
+        """Whether this node is leaving, and the message's publisher no longer waits for it."""
+        return self._is_handing_over and (message.is_deferred or message in self._redelivering)
 
     def close(self) -> None:
-        """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
-        sent = [self._split_runs(outbox) for outbox in self._singles | self._runs]
+        """Stop tracking messages, and record those as lost that no member is known to have."""
+        sent = {outbox: self._split_runs(outbox) for outbox in self._singles | self._runs}
         self._singles = {}
         self._outcomes_to_request.clear()
         self.has_left = True
-        for messages in sent:
-            for message in messages.values():
+        for outbox, messages in sent.items():
+            for number, message in messages.items():
+                # A member of this node may have been closed just now, with the message in its mailbox.
+                was_dropped = self._runtime.losses.log.find(outbox.receipt_prefix, number) is not None
+                if was_dropped or not outbox.is_acknowledged(number):
+                    self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
+                # No error is set, because the receiver may still handle the message.
                 message.is_abandoned = True
                 self.end(message)
+        for message in self._redelivering:
+            self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
+            self.end(message, PeerLost("this node left the mesh while the message was being redelivered"))
 
 
 class QueuedDelivery(Struct, eq=False):
