@@ -34,6 +34,9 @@ shadow a ``patterns`` module of the user's.
 if not __name__.startswith("zmesh."):
     raise ImportError("import zmesh.patterns instead: this directory is a part of zmesh, not a package by itself")
 
+from typing import TYPE_CHECKING
+
+from zmesh.base.lazy import load as _load
 from zmesh.errors import (
     AddressInUse,
     ConfigurationError,
@@ -48,69 +51,121 @@ from zmesh.errors import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.patterns.binary_star import AsyncBinaryStarClient, AsyncBinaryStarServer, BinaryStarClient, BinaryStarServer
-from zmesh.patterns.black_box import AsyncBlackBoxReader, BlackBoxReader
-from zmesh.patterns.clone import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer
-from zmesh.patterns.espresso import AsyncEspressoProxy, EspressoProxy
-from zmesh.patterns.freelance import AsyncFreelanceClient, AsyncFreelanceServer, FreelanceClient, FreelanceServer
-from zmesh.patterns.gap_detection import (
-    AsyncNumberedPublisher,
-    AsyncNumberedSubscriber,
-    Missed,
-    NumberedPublisher,
-    NumberedSubscriber,
-    Published,
-)
-from zmesh.patterns.hub import AsyncHub, AsyncHubPeer, Hub, HubPeer, PeerJoined, PeerLeft, PeerMessage, PeerSilent
-from zmesh.patterns.ironhouse import AsyncIronhouseDoor, Certificate, IronhouseDoor, RefusedConnection, Visitor
-from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
-from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
-from zmesh.patterns.machine.codec import Json
-from zmesh.patterns.machine.settings import Pulse
-from zmesh.patterns.majordomo import (
-    AsyncMajordomoBroker,
-    AsyncMajordomoClient,
-    AsyncMajordomoWorker,
-    MajordomoBroker,
-    MajordomoClient,
-    MajordomoWorker,
-)
-from zmesh.patterns.paranoid_pirate import (
-    AsyncParanoidPirateQueue,
-    AsyncParanoidPirateWorker,
-    Limits,
-    ParanoidPirateQueue,
-    ParanoidPirateWorker,
-    QueueStatistics,
-)
-from zmesh.patterns.peers import AsyncConnectedPeers, AsyncSubscriptions, ConnectedPeers, Subscriptions
-from zmesh.patterns.pipeline import AsyncPipeline, Pipeline
-from zmesh.patterns.plain_publisher import AsyncPlainPublisher, PlainPublisher
-from zmesh.patterns.plain_subscriber import AsyncPlainSubscriber, PlainSubscriber
-from zmesh.patterns.proxy import (
-    AsyncPublicationProxy,
-    AsyncRequestProxy,
-    PublicationCounters,
-    PublicationProxy,
-    RequestCounters,
-    RequestProxy,
-)
-from zmesh.patterns.shared_client import AsyncSharedClient, SharedClient
-from zmesh.patterns.suicidal_snail import (
-    AsyncSnailPublisher,
-    AsyncSnailSubscriber,
-    SnailPublisher,
-    SnailSubscriber,
-    TooSlow,
-)
-from zmesh.patterns.titanic import AsyncTitanicClient, AsyncTitanicServer, TitanicClient, TitanicServer
-from zmesh.patterns.transfer import (
-    AsyncTransferClient,
-    AsyncTransferServer,
-    TransferClient,
-    TransferServer,
-    Window,
-)
+
+if TYPE_CHECKING:
+    from zmesh.patterns.binary_star import (
+        AsyncBinaryStarClient,
+        AsyncBinaryStarServer,
+        BinaryStarClient,
+        BinaryStarServer,
+    )
+    from zmesh.patterns.black_box import AsyncBlackBoxReader, BlackBoxReader
+    from zmesh.patterns.clone import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer
+    from zmesh.patterns.espresso import AsyncEspressoProxy, EspressoProxy
+    from zmesh.patterns.freelance import AsyncFreelanceClient, AsyncFreelanceServer, FreelanceClient, FreelanceServer
+    from zmesh.patterns.gap_detection import (
+        AsyncNumberedPublisher,
+        AsyncNumberedSubscriber,
+        Missed,
+        NumberedPublisher,
+        NumberedSubscriber,
+        Published,
+    )
+    from zmesh.patterns.hub import AsyncHub, AsyncHubPeer, Hub, HubPeer, PeerJoined, PeerLeft, PeerMessage, PeerSilent
+    from zmesh.patterns.ironhouse import AsyncIronhouseDoor, Certificate, IronhouseDoor, RefusedConnection, Visitor
+    from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
+    from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
+    from zmesh.patterns.machine.codec import Json
+    from zmesh.patterns.machine.settings import Pulse
+    from zmesh.patterns.majordomo import (
+        AsyncMajordomoBroker,
+        AsyncMajordomoClient,
+        AsyncMajordomoWorker,
+        MajordomoBroker,
+        MajordomoClient,
+        MajordomoWorker,
+    )
+    from zmesh.patterns.paranoid_pirate import (
+        AsyncParanoidPirateQueue,
+        AsyncParanoidPirateWorker,
+        Limits,
+        ParanoidPirateQueue,
+        ParanoidPirateWorker,
+        QueueStatistics,
+    )
+    from zmesh.patterns.peers import AsyncConnectedPeers, AsyncSubscriptions, ConnectedPeers, Subscriptions
+    from zmesh.patterns.pipeline import AsyncPipeline, Pipeline
+    from zmesh.patterns.plain_publisher import AsyncPlainPublisher, PlainPublisher
+    from zmesh.patterns.plain_subscriber import AsyncPlainSubscriber, PlainSubscriber
+    from zmesh.patterns.proxy import (
+        AsyncPublicationProxy,
+        AsyncRequestProxy,
+        PublicationCounters,
+        PublicationProxy,
+        RequestCounters,
+        RequestProxy,
+    )
+    from zmesh.patterns.shared_client import AsyncSharedClient, SharedClient
+    from zmesh.patterns.suicidal_snail import (
+        AsyncSnailPublisher,
+        AsyncSnailSubscriber,
+        SnailPublisher,
+        SnailSubscriber,
+        TooSlow,
+    )
+    from zmesh.patterns.titanic import AsyncTitanicClient, AsyncTitanicServer, TitanicClient, TitanicServer
+    from zmesh.patterns.transfer import (
+        AsyncTransferClient,
+        AsyncTransferServer,
+        TransferClient,
+        TransferServer,
+        Window,
+    )
+else:
+    # This table repeats the imports above, so that a program loads only the patterns that it uses.
+    _NAMES_BY_MODULE = {
+        "binary_star": "AsyncBinaryStarClient AsyncBinaryStarServer BinaryStarClient BinaryStarServer",
+        "black_box": "AsyncBlackBoxReader BlackBoxReader",
+        "clone": "AsyncCloneClient AsyncCloneServer Changed CloneClient CloneServer",
+        "espresso": "AsyncEspressoProxy EspressoProxy",
+        "freelance": "AsyncFreelanceClient AsyncFreelanceServer FreelanceClient FreelanceServer",
+        "gap_detection": "AsyncNumberedPublisher AsyncNumberedSubscriber Missed NumberedPublisher NumberedSubscriber "
+        "Published",
+        "hub": "AsyncHub AsyncHubPeer Hub HubPeer PeerJoined PeerLeft PeerMessage PeerSilent",
+        "ironhouse": "AsyncIronhouseDoor Certificate IronhouseDoor RefusedConnection Visitor",
+        "last_value": "AsyncLastValueCache LastValueCache",
+        "lazy_pirate": "AsyncLazyPirateClient LazyPirateClient",
+        "machine.codec": "Json",
+        "machine.settings": "Pulse",
+        "majordomo": "AsyncMajordomoBroker AsyncMajordomoClient AsyncMajordomoWorker MajordomoBroker MajordomoClient "
+        "MajordomoWorker",
+        "paranoid_pirate": "AsyncParanoidPirateQueue AsyncParanoidPirateWorker Limits ParanoidPirateQueue "
+        "ParanoidPirateWorker QueueStatistics",
+        "peers": "AsyncConnectedPeers AsyncSubscriptions ConnectedPeers Subscriptions",
+        "pipeline": "AsyncPipeline Pipeline",
+        "plain_publisher": "AsyncPlainPublisher PlainPublisher",
+        "plain_subscriber": "AsyncPlainSubscriber PlainSubscriber",
+        "proxy": "AsyncPublicationProxy AsyncRequestProxy PublicationCounters PublicationProxy RequestCounters "
+        "RequestProxy",
+        "shared_client": "AsyncSharedClient SharedClient",
+        "suicidal_snail": "AsyncSnailPublisher AsyncSnailSubscriber SnailPublisher SnailSubscriber TooSlow",
+        "titanic": "AsyncTitanicClient AsyncTitanicServer TitanicClient TitanicServer",
+        "transfer": "AsyncTransferClient AsyncTransferServer TransferClient TransferServer Window",
+    }
+
+    def __getattr__(name: str) -> object:
+        """Import a public name or a pattern's module on first use."""
+        for module, names in _NAMES_BY_MODULE.items():
+            if name in names.split():
+                globals()[name] = getattr(_load(f"{__name__}.{module}"), name)
+                return globals()[name]
+            if name == module.partition(".")[0]:
+                return _load(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "AddressInUse",

@@ -8,8 +8,7 @@ import re
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec
 
@@ -143,25 +142,19 @@ class Driver(ABC, Generic[Item]):
         self._check_open()
         self.perform(step(self._now(), *arguments, **keywords))
 
-    @contextmanager
-    def handling(self, item: Item, routing_id: bytes = b"") -> Iterator[None]:
+    def handling(self, item: Item, routing_id: bytes = b"") -> _HandlerCall[Item]:
         """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``.
 
         ``routing_id`` identifies the client, for a server that tells its handler who has called.
         """
-        token = current_caller.set(routing_id)
-        try:
-            yield
-        except BaseException:
-            if self.is_open:
-                self.act(self._machine.abandon, item)
-            else:
-                self._machine.abandon(self._now(), item)
-            raise
-        finally:
-            # The garbage collector may end an abandoned coroutine in another context.
-            with suppress(ValueError):
-                current_caller.reset(token)
+        return _HandlerCall(self, item, routing_id)
+
+    def abandon(self, item: Item) -> None:
+        """Tell the state machine that the handler of ``item`` will not finish."""
+        if self.is_open:
+            self.act(self._machine.abandon, item)
+        else:
+            self._machine.abandon(self._now(), item)
 
     def deadline_after(self, wait_s: object) -> float:
         """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
@@ -477,6 +470,30 @@ class Driver(ABC, Generic[Item]):
         dropped = "a message was" if count == 1 else f"{count} messages were"
         logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
         self._oversized.mark_logged(now)
+
+
+class _HandlerCall(Generic[Item]):
+    """The context manager of ``Driver.handling``. Every request passes here, and a generator takes twice as long."""
+
+    __slots__ = ("_driver", "_item", "_routing_id", "_token")
+
+    def __init__(self, driver: Driver[Item], item: Item, routing_id: bytes) -> None:
+        self._driver = driver
+        self._item = item
+        self._routing_id = routing_id
+
+    def __enter__(self) -> None:
+        self._token = current_caller.set(self._routing_id)
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        try:
+            if error_type is not None:
+                self._driver.abandon(self._item)
+        finally:
+            try:  # noqa: SIM105  # ``suppress`` is slower
+                current_caller.reset(self._token)
+            except ValueError:  # The garbage collector may end an abandoned coroutine in another context.
+                pass
 
 
 class _OversizedMessages:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -102,7 +102,7 @@ class SocketLock:
 
     def sleep(
         self, descriptors: Collection[int], timeout_s: float, is_done: Condition, has_work: Condition
-    ) -> Sequence[int]:
+    ) -> Collection[int]:
         """Release the lock until a descriptor is readable or the time is up, and return the readable descriptors.
 
         The caller's last use of each socket must have found it empty. Another thread ends the sleep if it makes

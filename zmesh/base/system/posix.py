@@ -70,7 +70,7 @@ def is_any_readable(descriptors: Iterable[int]) -> bool:
         return bool(selector.select(0))
 
 
-def wait_readable(descriptors: Collection[int], timeout_s: float) -> list[int]:
+def wait_readable(descriptors: Collection[int], timeout_s: float) -> Collection[int]:
     """Wait until some of the sockets are readable, and return these. Under gevent, other greenlets run meanwhile.
 
     If another thread closes one of the sockets, the call may return early.
@@ -81,7 +81,7 @@ def wait_readable(descriptors: Collection[int], timeout_s: float) -> list[int]:
         return select.select(descriptors, (), (), timeout_s)[0]
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poll.poll(timeout_s * 1000)]
+    return dict(poll.poll(timeout_s * 1000))
 
 
 def wait_for_input(descriptors: Sequence[int]) -> list[int]:

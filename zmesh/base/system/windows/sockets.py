@@ -99,7 +99,7 @@ def is_any_readable(descriptors: Iterable[int]) -> bool:
     return bool(readable)
 
 
-def wait_readable(descriptors: Collection[int], timeout_s: float) -> list[int]:
+def wait_readable(descriptors: Collection[int], timeout_s: float) -> Collection[int]:
     if not descriptors:
         time.sleep(timeout_s)
         return []
