@@ -17,11 +17,13 @@ child until ``_check_open`` has reopened the sockets.
 from __future__ import annotations
 
 import math
+import select
 import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from types import BuiltinFunctionType
 from typing import Concatenate, Final, Generic
 
 import zmq
@@ -45,6 +47,11 @@ from zmesh.patterns.machine.socket_lock import Condition, SocketLock
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
+# In a rapid exchange, sleeping adds a fifth to the CPU time of a request, because it takes further system calls. So a
+# driver that one thread has to itself first waits this long in ``recv``, while its messages follow each other that
+# closely. perf/patterns.py measures this fast path.
+RAPID_WAIT_MS: Final = 5
+RAPID_WAIT_S: Final = RAPID_WAIT_MS / 1000
 # ``catch_up`` processes waiting messages at most this often. That is enough to keep heartbeats on time.
 CATCH_UP_S: Final = 0.05
 # The driver may read small messages in batches, before the user asks for them. A batch ends at a message whose last
@@ -143,6 +150,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._socket_lock = SocketLock()
         # The thread that polls the descriptors wakes up at this time. Opening or closing a socket sets it to infinity.
         self._polls_until = math.inf
+        # This is true while each message arrives within ``RAPID_WAIT_S``.
+        self._is_rapid = False
         # ``ask`` holds this lock, as does a pattern whose request takes several calls of the driver.
         self.request_lock = threading.RLock()
         # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
@@ -441,43 +450,57 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if self._wakeup is not None:
             # This must not come after the sockets were found empty, because it can consume a descriptor's signal.
             self._update_wakeup()
-        has_read = self._read_single_socket() if len(self._poll_items) == 1 else self._read_all_sockets()
-        if has_read:
+        wake_at = deadline if deadline is not None and deadline < until else until
+        if len(self._poll_items) == 1:
+            must_sleep = not self._read_single_socket(wake_at - now)
+        else:
+            must_sleep = not self._read_all_sockets()
+        if must_sleep:
+            self._sleep(now, wake_at, is_done)
+        else:
             lock.give_way()
-            return
 
+    def _sleep(self, now: float, wake_at: float, is_done: Condition) -> None:
+        """Sleep without the lock, and then receive one message from each socket that has signalled."""
+        lock = self._socket_lock
         # The periodic check also lets Python handle Ctrl-C on Windows, where no signal interrupts a poll.
-        wake_at = self._sampled_at + SAMPLE_INTERVAL_S
-        if deadline is not None and deadline < wake_at:
-            wake_at = deadline
-        if until < wake_at:
-            wake_at = until
+        wake_at = min(wake_at, self._sampled_at + SAMPLE_INTERVAL_S)
         if not lock.has_leader:
             self._polls_until = wake_at
-        timeout_s = wake_at - now if wake_at > now else 0.0
-        for descriptor in lock.sleep(self._name_by_descriptor, timeout_s, is_done, self._has_work):
+        for descriptor in lock.sleep(self._name_by_descriptor, max(wake_at - now, 0.0), is_done, self._has_work):
             # Another thread or the previous message may have closed the socket.
             name = self._name_by_descriptor.get(descriptor)
             # Further messages are left for the next call, so that a user who waits for the first gets it sooner.
-            if name is not None:
-                self._receive(self._sockets[name], NOBLOCK)
+            if name is not None and self._receive(self._sockets[name], NOBLOCK) is not None:
+                # If gevent has replaced ``select``, even a short wait in libzmq would delay all other greenlets.
+                self._is_rapid = time.monotonic() < now + RAPID_WAIT_S and type(select.select) is BuiltinFunctionType
 
-    def _read_single_socket(self) -> bool:
-        """Receive what is waiting on the driver's one socket. After a False result, it is safe to sleep."""
+    def _read_single_socket(self, left_s: float) -> bool:
+        """Receive messages from the driver's one socket. After a False result, it is safe to sleep."""
         (name,) = self._name_by_socket.values()
         source = self._sockets[name]
-        # Asking the socket is cheaper than a receive that fails, but is wasted in a stream of messages.
-        if not self._more_to_read:
-            if not source.is_readable():
+        if self._is_rapid and left_s > RAPID_WAIT_S and not self._socket_lock.is_shared:
+            message = self._receive(source, flags=0)
+            if message is None:
+                self._is_rapid = False
+                return True
+        else:
+            # Asking the socket is cheaper than a receive that fails, but is wasted in a stream of messages.
+            if not self._more_to_read and not source.is_readable():
                 return False
-            self._more_to_read[name] = None
-        for count in range(self._machine.read_ahead):
             message = self._receive(source, NOBLOCK)
             if message is None:
                 self._more_to_read.clear()
-                return count > 0
-            if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
-                break
+                return False
+            self._more_to_read[name] = None
+        if self._machine.read_ahead > 1:
+            # The machine wants small messages in batches, so also read those that are already waiting.
+            for _ in range(1, self._machine.read_ahead):
+                if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
+                    break
+                message = self._receive(source, NOBLOCK)
+            if message is None:
+                self._more_to_read.clear()
         return True
 
     def _read_all_sockets(self) -> bool:
@@ -556,6 +579,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     _now = staticmethod(time.monotonic)
 
     def _watch(self, name: str, socket: Socket) -> None:
+        socket.set(zmq.RCVTIMEO, RAPID_WAIT_MS)
         self._name_by_socket[socket] = name
         self._name_by_descriptor[socket.fileno()] = name
         self._poll_items.append((socket, POLLIN))

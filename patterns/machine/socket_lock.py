@@ -39,6 +39,8 @@ class SocketLock:
         # This is the id of the thread that is inside a ``with`` block of this lock. It is 0 if no thread is.
         self._owner = 0
         self._nesting_depth = 0
+        # This becomes true when a thread first gives way to another, and stays true.
+        self.is_shared = False
 
         self.has_leader = False
         # The leader must wake up once either condition is true. This is None after it has been woken.
@@ -85,6 +87,7 @@ class SocketLock:
     def give_way(self) -> None:
         """Let a waiting thread have its turn. This does nothing inside nested ``with`` blocks."""
         if self._waiting_threads and self._nesting_depth == 1:
+            self.is_shared = True
             self.__exit__()
             self.acquire()
             self._owner = threading.get_ident()
