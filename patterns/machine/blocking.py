@@ -3,7 +3,7 @@
 Three kinds of threads may want the sockets: one that waits for a message, others that call the same object meanwhile,
 and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``SocketLock`` lets them take turns. A
 waiting thread sleeps without that lock, and in Python's ``select`` module instead of libzmq, so that gevent can run
-other greenlets.
+other greenlets. ``RAPID_WAIT_MS`` describes the one exception.
 
 The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under a new
 call id, and waits for the result with that id. ``next`` returns the items that belong to no operation,

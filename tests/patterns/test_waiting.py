@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,7 +21,16 @@ import zmq
 
 from tests.patterns.peers import ROOT, raw_socket
 from tests.patterns.table import ANYWHERE, PATIENCE_S
-from zmesh.patterns import FreelanceServer, Hub, HubPeer, LazyPirateClient, MajordomoBroker, MajordomoClient, Pulse
+from zmesh.patterns import (
+    FreelanceServer,
+    Hub,
+    HubPeer,
+    LazyPirateClient,
+    MajordomoBroker,
+    MajordomoClient,
+    PeerMessage,
+    Pulse,
+)
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, PatternMachine, ReopenSocket
 from zmesh.patterns.machine.sockets import SocketConfig
@@ -242,6 +252,12 @@ def test_requests_of_several_threads_run_one_at_a_time(kind: str) -> None:
             broker.stop()
 
 
+def echo(hub: Hub) -> None:
+    for event in hub:
+        if isinstance(event, PeerMessage):
+            hub.send(event.name, *event.body)
+
+
 @without_checks
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(6))
@@ -250,11 +266,6 @@ def test_no_wakeup_is_lost_while_several_threads_send_and_receive(seed: int) -> 
     senders = 1 + (seed + 1) % 3
     echoes = [threading.Semaphore(0) for _ in range(senders)]
     pulse = Pulse(NEVER_S, 3 * NEVER_S)
-
-    def echo() -> None:
-        for event in hub:
-            if hasattr(event, "body"):
-                hub.send("peer", *event.body)
 
     def collect() -> None:
         for (number,) in peer:
@@ -276,7 +287,9 @@ def test_no_wakeup_is_lost_while_several_threads_send_and_receive(seed: int) -> 
     ):
         if seed % 2:
             peer.fileno()
-        receivers = [threads.submit(receive) for receive in (echo, collect) for _ in range(2 - seed // 3 % 2)]
+        receivers = [
+            threads.submit(receive) for receive in (partial(echo, hub), collect) for _ in range(2 - seed // 3 % 2)
+        ]
         try:
             list(threads.map(send, range(senders)))
         finally:
