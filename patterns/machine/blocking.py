@@ -144,7 +144,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Create the locks and the other state that a forked child cannot share with its parent."""
         self._wakeup: WakeupDescriptor | None = None
         # These three describe the sockets that can receive.
-        self._name_by_socket: dict[Socket, str] = {}
+        self._name_by_socket: dict[object, str] = {}
         self._name_by_descriptor: dict[int, str] = {}
         self._poll_items: list[tuple[Socket, int]] = []
         self._socket_lock = SocketLock()
