@@ -101,9 +101,9 @@ class Writer:
                 await asyncio.sleep(pause_s)
 
 
-async def nodes(mesh, names):
+async def nodes(mesh, names, window_bytes=WINDOW):
     """Start one node for each distinct letter."""
-    started = {name: await mesh.node(name, window_bytes=WINDOW) for name in dict.fromkeys(names)}
+    started = {name: await mesh.node(name, window_bytes=window_bytes) for name in dict.fromkeys(names)}
     await asyncio.sleep(2)
     return [started[name] for name in names]
 
@@ -120,10 +120,14 @@ def choices_at(node):
 def silent(node):
     """Make a node ignore frames and signals while its heartbeats continue, as a blocked event loop does."""
     subscriptions = node_of(node.network).agent_manager.groups.subscriptions
-    senders = subscriptions._unregistered_senders
-    subscriptions.receive_control = senders.postpone = lambda *_: True
+    feeds = {peer: peer.feeds for peer in subscriptions.peers.values()}
+    subscriptions.receive_control = lambda *_: None
+    for peer in feeds:
+        peer.feeds = {}
     yield
-    del subscriptions.receive_control, senders.postpone
+    del subscriptions.receive_control
+    for peer, its_feeds in feeds.items():
+        peer.feeds = its_feeds
 
 
 # -- BLOCK -------------------------------------------------------------------------------------------------------------
@@ -479,6 +483,25 @@ async def test_a_first_event_does_not_wait_for_subscribers_to_connect_and_still_
         await a.leave()
     assert writer.longest_s == 0
     assert reader.got == [0]
+
+
+@pytest.mark.parametrize("places", ["abb", "aaa"])
+@directed
+async def test_a_hung_queue_group_costs_another_one_nothing(mesh, places):
+    a, b, c = await nodes(mesh, places, window_bytes=4 * 1024 * 1024)
+    await Reader(hangs=True).as_function(b, queue="hung")
+    fast = await Reader().as_function(c, queue="fast")
+    await Writer(a, 5000, size=10, pause_s=0, wait=False).done
+    await mesh.until(lambda: len(fast.got) == 5000, 5)
+
+
+@directed
+async def test_the_history_of_a_large_mesh_does_not_grow_for_a_publisher_that_never_waits(mesh):
+    (a,) = await nodes(mesh, "a")
+    history = node_of(a.network).agent_manager.groups.publisher.history
+    history.spread_s = 4.0
+    await Writer(a, 80, size=1024 * 1024, pause_s=0.04, wait=False).done
+    assert len(history.frames_since("rows.0", 0)) < 40
 
 
 @directed

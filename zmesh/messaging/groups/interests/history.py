@@ -156,6 +156,10 @@ class FrameHistory:
         else:
             self.is_full = self._newer_bytes > MAX_SEGMENT_BYTES
 
+    def stop_growing(self, now: float) -> None:
+        """Let the next tick drop the older segment, although it is needed, because a publisher does not wait."""
+        self._keep_until = now
+
     def _list_all_groups(self) -> float:
         """List the groups of all frames in ``publications``. Returns when the last was listed, possibly long ago."""
         groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
