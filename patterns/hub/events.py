@@ -6,20 +6,21 @@ it receives, or a *bare DEALER*: a plain ZeroMQ socket, which does not. ``Pulse`
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Generic
 
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
+from zmesh.patterns.machine.codec import Value
 
 
 @exported_from("zmesh.patterns")
-class PeerMessage(Struct, frozen=True):
+class PeerMessage(Struct, Generic[Value], frozen=True):
     """A message that a hub has received."""
 
     name: str
     """The sender's name."""
-    body: Any
+    body: Value
     """The list of frames or, with a codec, the value."""
 
 
@@ -49,4 +50,4 @@ class PeerLeft(Struct, frozen=True):
     """How many of the last messages to it may be lost. For a bare DEALER, this omits those that ZeroMQ had queued."""
 
 
-HubEvent = PeerMessage | PeerJoined | PeerSilent | PeerLeft
+HubEvent = PeerMessage[Value] | PeerJoined | PeerSilent | PeerLeft

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Self, cast
+from typing import Any, Final, Generic, Self, cast
 
 import zmq
 
@@ -26,7 +26,7 @@ from zmesh.patterns.hub.peer_machine import HUB_NAME, HubPeerMachine
 from zmesh.patterns.hub.session import MAX_NAME_BYTES, MIN_FRAME_LIMIT_BYTES, ReadMark, ReceiverFull
 from zmesh.patterns.hub.two_way import LINGER_ADVICE, SOCKET, QueueLimits, TwoWayMachine, format_names
 from zmesh.patterns.machine.blocking import BlockingDriver
-from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
 from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
@@ -227,7 +227,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
 # -- the hub -----------------------------------------------------------------------------------------------------------
 
 
-class _Hub(_TwoWayHandle, Listener[None]):
+class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
     _listening_socket = SOCKET
     _machine: HubMachine
 
@@ -237,7 +237,7 @@ class _Hub(_TwoWayHandle, Listener[None]):
         *,
         bare_heartbeats: bool = True,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -292,7 +292,7 @@ class _Hub(_TwoWayHandle, Listener[None]):
 
 
 @exported_from("zmesh.patterns")
-class Hub(_Hub, _BlockingTwoWayHandle):
+class Hub(_Hub[Value], _BlockingTwoWayHandle):
     """Exchanges messages with named peers, and reports when they join, go silent or leave.
 
     Example::
@@ -319,7 +319,7 @@ class Hub(_Hub, _BlockingTwoWayHandle):
         """
         self._send(name, self._codec.encode(frames, copy=True), timeout_s)
 
-    def receive(self, timeout_s: float | None = None) -> PeerMessage | PeerJoined | PeerSilent | PeerLeft | None:
+    def receive(self, timeout_s: float | None = None) -> PeerMessage[Value] | PeerJoined | PeerSilent | PeerLeft | None:
         """Wait for the next message or change of a peer. Returns None after the timeout or ``stop``."""
         event = None if self._driver.is_stopped else self._pop_event()
         return event or self._wait_for_event(timeout_s)
@@ -330,14 +330,14 @@ class Hub(_Hub, _BlockingTwoWayHandle):
         if not self._driver.wait_until(partial(self._machine.has_all, wanted), self._driver.deadline_after(timeout_s)):
             raise self._driver.wait_error(timeout_s, self._describe_missing(wanted))
 
-    def __iter__(self) -> Iterator[HubEvent]:
+    def __iter__(self) -> Iterator[HubEvent[Value]]:
         """Yield every event, until ``stop`` is called."""
         while (event := self.receive()) is not None:
             yield event
 
 
 @exported_from("zmesh.patterns")
-class AsyncHub(_Hub, _AsyncTwoWayHandle):
+class AsyncHub(_Hub[Value], _AsyncTwoWayHandle):
     """``Hub`` for asyncio: ``async for event in hub``."""
 
     async def send(self, name: str, *frames: Any, timeout_s: float | None = None) -> None:
@@ -347,7 +347,7 @@ class AsyncHub(_Hub, _AsyncTwoWayHandle):
         """
         await self._send(name, self._codec.encode(frames, copy=True), timeout_s)
 
-    async def receive(self) -> PeerMessage | PeerJoined | PeerSilent | PeerLeft:
+    async def receive(self) -> PeerMessage[Value] | PeerJoined | PeerSilent | PeerLeft:
         """Wait for the next message or change of a peer."""
         return await self._receive()
 
@@ -359,7 +359,7 @@ class AsyncHub(_Hub, _AsyncTwoWayHandle):
         ):
             raise self._driver.wait_error(timeout_s, self._describe_missing(wanted))
 
-    async def __anext__(self) -> HubEvent:
+    async def __anext__(self) -> HubEvent[Value]:
         return await self._receive()
 
 
@@ -372,7 +372,7 @@ def _names_of(names: Sequence[str]) -> set[str]:
 # -- the peer ----------------------------------------------------------------------------------------------------------
 
 
-class _HubPeer(_TwoWayHandle):
+class _HubPeer(_TwoWayHandle, Generic[Value]):
     _machine: HubPeerMachine
 
     def __init__(
@@ -381,7 +381,7 @@ class _HubPeer(_TwoWayHandle):
         name: str | None = None,
         *,
         pulse: Pulse | None = None,
-        codec: object = None,
+        codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -415,7 +415,7 @@ class _HubPeer(_TwoWayHandle):
 
 
 @exported_from("zmesh.patterns")
-class HubPeer(_HubPeer, _BlockingTwoWayHandle):
+class HubPeer(_HubPeer[Value], _BlockingTwoWayHandle):
     """Exchanges messages with a ``Hub``. It sends heartbeats and reconnects, even while your code is busy.
 
     Example::
@@ -438,7 +438,7 @@ class HubPeer(_HubPeer, _BlockingTwoWayHandle):
         """
         self._send(HUB_NAME, self._codec.encode(frames, copy=True), timeout_s)
 
-    def receive(self, timeout_s: float | None = None) -> Body:
+    def receive(self, timeout_s: float | None = None) -> Value | None:
         """Return the next message's frames or, with a codec, its value. Returns None after the timeout or ``stop``.
 
         Raises ``Refused`` if the hub has refused this peer, or if a newer peer has taken its name.
@@ -448,7 +448,7 @@ class HubPeer(_HubPeer, _BlockingTwoWayHandle):
             message = self._wait_for_event(timeout_s)
         return message.body if type(message) is PeerMessage else None
 
-    def __iter__(self) -> Iterator[Body]:
+    def __iter__(self) -> Iterator[Value]:
         """Yield every message, until ``stop`` is called."""
         while not self._driver.is_stopped:
             message = self._pop_event() or self._wait_for_event(None)
@@ -457,7 +457,7 @@ class HubPeer(_HubPeer, _BlockingTwoWayHandle):
 
 
 @exported_from("zmesh.patterns")
-class AsyncHubPeer(_HubPeer, _AsyncTwoWayHandle):
+class AsyncHubPeer(_HubPeer[Value], _AsyncTwoWayHandle):
     """``HubPeer`` for asyncio: ``async for message in peer``. It sends heartbeats as long as the event loop runs."""
 
     async def send(self, *frames: Any, timeout_s: float | None = None) -> None:
@@ -467,9 +467,9 @@ class AsyncHubPeer(_HubPeer, _AsyncTwoWayHandle):
         """
         await self._send(HUB_NAME, self._codec.encode(frames, copy=True), timeout_s)
 
-    async def receive(self) -> Body:
+    async def receive(self) -> Value:
         """Return the next message's frames or, with a codec, its value. Raises ``Refused``."""
-        return cast("PeerMessage", await self._receive()).body
+        return cast("PeerMessage[Value]", await self._receive()).body
 
-    async def __anext__(self) -> Body:
+    async def __anext__(self) -> Value:
         return await self.receive()

@@ -57,6 +57,10 @@ def blocking() -> None:
         patterns.MajordomoWorker(ENDPOINT, "orders", codec=Order).serve(lambda order: assert_type(order, Order))
         server = patterns.BinaryStarServer(ENDPOINT, ENDPOINT, ENDPOINT, is_primary=True, codec=Order)
         server.serve(lambda order, token: assert_type(order, Order))
+        assert_type(patterns.HubPeer(ENDPOINT, "rover", codec=Order).receive(), Order | None)
+        event = patterns.Hub(ENDPOINT, codec=Order).receive()
+        if isinstance(event, patterns.PeerMessage):
+            assert_type(event.body, Order)
         for item in patterns.NumberedSubscriber(ENDPOINT, codec=Order):
             if isinstance(item, patterns.Published):
                 assert_type(item.value, Order)
@@ -75,6 +79,10 @@ async def asynchronous() -> None:
         await patterns.AsyncParanoidPirateWorker(ENDPOINT, codec=Order).serve(lambda order: assert_type(order, Order))
         async for _, result in patterns.AsyncPipeline(ENDPOINT, codec=Order).results([1]):
             assert_type(result, Order)
+        assert_type(await patterns.AsyncHubPeer(ENDPOINT, "rover", codec=Order).receive(), Order)
+        async for event in patterns.AsyncHub(ENDPOINT, codec=Order):
+            if isinstance(event, patterns.PeerMessage):
+                assert_type(event.body, Order)
         async for item in patterns.AsyncNumberedSubscriber(ENDPOINT, codec=Order):
             if isinstance(item, patterns.Published):
                 assert_type(item.value, Order)
