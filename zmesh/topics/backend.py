@@ -41,7 +41,7 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     classes: str = ""
     """The names of the classes in the topic's type (``class_names.py``). A node of version 0.6 ignores them."""
     reader: int = 0
-    """If a subscriber publishes to a topic that it reads itself, this is its subscription's agent id, and otherwise 0.
+    """The agent id of the publishing subscriber, if it reads this topic or is in a queue group, and otherwise 0.
 
     The node needs it to keep the subscriber from waiting for itself. A node before version 0.9 ignores it.
     """

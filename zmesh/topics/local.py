@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -27,6 +27,7 @@ from zmesh.base.wildcards import matches
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined, UsageError
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
+from zmesh.messaging.groups.queues.cycles import REMOTE_SUBSCRIBER
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.node_interface import SERVING, NodeParts, NodeReference, serving_references
@@ -112,7 +113,9 @@ class LocalTopics:
         """
         agent = self._reference.agent
         node = self._reference.node()
-        if batch.options != PLAIN or agent is None:
+        # The ``reader`` matters only for an event that would wait.
+        is_plain = batch.options == PLAIN or replace(batch.options, reader=0) == PLAIN
+        if not is_plain or agent is None:
             return False
         is_in_served_call = SERVING.get() is not None
         if is_in_served_call or node.plane.runtime.tracing.is_on:
@@ -135,10 +138,17 @@ class LocalTopics:
         elif batch.options.durable and node.config.client:
             raise _no_journal()
         elif batch.options.reader and batch.options.reader in node.plane.mailboxes:
-            # A loop publishes to the topic that it reads, and ``reader`` is its agent. Publishers wait for slow
+            # A loop or a subscriber publishes, and ``reader`` is its agent. Publishers wait for slow
             # subscribers, so the node must know this, or the loop could wait for itself.
             with node.plane.mailboxes.acting_for(batch.options.reader):
                 await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
+        elif batch.options.reader:
+            # A subscriber of another node, such as a worker, publishes through a client.
+            token = REMOTE_SUBSCRIBER.set(batch.options.reader)
+            try:
+                await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
+            finally:
+                REMOTE_SUBSCRIBER.reset(token)
         else:
             await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
 
@@ -260,18 +270,25 @@ async def publish(
     return cast("Receipt", receipt)
 
 
-def current_subscriber_of(topic: str) -> int | None:
-    """If the caller is a served subscriber of this topic, return the id of its agent."""
+def current_subscriber_of(topic: str) -> tuple[int, AbstractContextManager[None]] | None:
+    """If the caller is a served subscriber that could wait for itself by way of this topic, return its agent's id.
+
+    The caller must publish within the context that is also returned, so that its node knows whom it waits for.
+    """
     for reference in serving_references():
         try:
             node = reference.node()
         except (NotJoined, UsageError):
             continue
         mailbox = node.plane.mailboxes.of_current_handler()
-        if mailbox is not None and mailbox.subscriber:
-            record = node.registry.agents_of(node.plane.runtime.node_id).get(mailbox.agent_id)
-            if record is not None and matches(record.metadata.get("topic", ""), topic):
-                return mailbox.agent_id
+        if mailbox is None or not mailbox.subscriber:
+            continue
+        record = node.registry.agents_of(node.plane.runtime.node_id).get(mailbox.agent_id)
+        queues = node.registry.queues_of(topic)
+        if record is not None and record.queues and queues:
+            return mailbox.agent_id, node.agent_manager.queues.cycles.waiting(mailbox.agent_id, queues)
+        if record is not None and matches(record.metadata.get("topic", ""), topic):
+            return mailbox.agent_id, nullcontext()
     return None
 
 

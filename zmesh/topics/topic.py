@@ -49,10 +49,11 @@ PROGRESS_INTERVAL_S: Final = 0.5
 
 
 class _Reading(Struct, frozen=True):
-    """The topic or pattern of a subscription, and its agent."""
+    """The topic or pattern of a subscription, its agent, and its queue group."""
 
     topic: str
     agent_id: int
+    queue: str | None
 
 
 # This is the subscription from which a task or thread has last received events. Its child tasks inherit it.
@@ -167,9 +168,9 @@ class Topic(Generic[T]):
         if has_other_options or self._may_need_header:
             options = self._options(value, retain, durable, sealed, ttl_s)
         # A publisher waits for slow subscribers. If the caller also reads this topic, it could wait for itself forever,
-        # so tell the node which subscription is its own.
+        # so tell the node which subscription is its own. A queue group's member can do so by way of any topic.
         reading = _READING.get()
-        if reading is not None and not durable and matches(reading.topic, self.name):
+        if reading is not None and not durable and (reading.queue or matches(reading.topic, self.name)):
             options = replace(options, reader=reading.agent_id)
         await self._backend.publish(self.name, self._pack(value), key, options)
 
@@ -363,7 +364,7 @@ class Subscription(Generic[T]):
         """Unsubscribe, without acknowledging the last durable event. A loop in another task ends."""
         self._is_closed = True
         self._events.clear()
-        if _READING.get() == _Reading(self._options.topic, self._agent_id):
+        if _READING.get() == _Reading(self._options.topic, self._agent_id, self._options.queue):
             _READING.set(None)
         if self._stream is not None:
             await self._stream.aclose()
@@ -506,7 +507,7 @@ class Subscription(Generic[T]):
                 self._warn("has resumed after its node restarted or changed: events published meanwhile may be missing")
         # See ``Topic.publish``. Publishers never wait for a ``newest`` subscriber, so that one cannot block itself.
         if batch.events and not self._options.newest:
-            _READING.set(_Reading(self._options.topic, self._agent_id))
+            _READING.set(_Reading(self._options.topic, self._agent_id, self._options.queue))
         if batch.missed:
             self._record_gap(batch)
 

@@ -62,6 +62,30 @@ async def test_crawler_that_publishes_through_an_async_client_visits_every_page_
             await crawler.check()
 
 
+@pytest.mark.parametrize("stages", [1, 2])
+@in_loop
+async def test_stages_that_publish_through_a_client_of_another_node_finish(tmp_path, stages):
+    crawler = Crawler(pages=400)
+
+    @zmesh.subscriber("pages", queue="crawlers")
+    async def crawl(page: bytes) -> None:
+        await crawler.visit(client.topic("pages" if stages == 1 else "links", bytes).publish, page)
+
+    @zmesh.subscriber("links", queue="fetchers")
+    async def fetch(link: bytes) -> None:
+        await client.topic("pages", bytes).publish(link)
+
+    async with Mesh(tmp_path) as mesh:
+        supervisor = await mesh.node("a", window_bytes=64 * KIB, unix_sockets=True)
+        worker = await mesh.node("b", window_bytes=64 * KIB)
+        settings = config(tmp_path, None, unix_sockets=True)
+        async with accepting_clients(supervisor), zmesh.AsyncClient(settings) as client:
+            await worker.serve(crawl)
+            await worker.serve(fetch)
+            await worker.topic("pages", bytes).publish(crawler.page(0))
+            await crawler.check()
+
+
 @in_loop
 async def test_subscriber_can_pass_its_events_to_the_same_topic_of_another_mesh(tmp_path):
     @zmesh.subscriber("pages")

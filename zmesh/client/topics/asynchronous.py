@@ -45,15 +45,18 @@ class AsyncClientTopics(ClientPublisher):
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
         """Publish an event.
 
-        If the caller is itself a subscriber of the topic, the request names that subscriber. Its node can then see that
-        a publisher who waits for this subscriber would be waiting for itself.
+        If the caller is a subscriber of the topic or a member of a queue group, the request names that subscriber. The
+        node can then see whether the publisher would be waiting for itself.
         """
         # The caller can be a served subscriber only if this process has a node. Other processes skip the import, which
         # ``load_cached`` does on first use.
         if LocalNodes.exist and not options.durable:
             subscriber = load_cached("zmesh.topics.local").current_subscriber_of(topic)
             if subscriber is not None:
-                options = replace(options, reader=subscriber)
+                agent_id, waiting = subscriber
+                with waiting:
+                    await super().publish(topic, payload, key, replace(options, reader=agent_id))
+                return
         await super().publish(topic, payload, key, options)
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:

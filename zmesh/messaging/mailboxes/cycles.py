@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct, field
 
 from zmesh.errors import MailboxFull
 from zmesh.messaging.mailboxes.deadlocks import Receivers, WaitGraph
-from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
+from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.runtime import NodeRuntime
 
 # The messages that wait in one cycle are limited to the larger of these: a size, and a number of flow control windows.
@@ -30,6 +30,31 @@ POLL_S: Final = 0.02
 CHECK_INTERVAL_S: Final = 0.25
 
 T = TypeVar("T")
+
+
+class CycleSender(Protocol):
+    """The agent whose handler sends: its ``Mailbox``, or a ``RemoteSender``."""
+
+    @property
+    def agent_id(self) -> int: ...
+
+    @property
+    def closed(self) -> bool: ...
+
+    @property
+    def handler_name(self) -> str: ...
+
+
+class RemoteSender(Struct):
+    """An agent of another node, whose handler sends through a client of this node."""
+
+    node_id: str
+    agent_id: int
+    closed: bool = False
+
+    @property
+    def handler_name(self) -> str:
+        return f"a subscriber on node {self.node_id}"
 
 
 class _FullCycle(Struct):
@@ -50,13 +75,14 @@ class CycleLimiter:
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes) -> None:
         self._clock = runtime.clock
+        self._node_id = runtime.node_id
         self.graph = WaitGraph(runtime.node_id, mailboxes)
         self.limit_bytes = max(MAX_CYCLE_BYTES, MIN_CYCLE_WINDOWS * runtime.window_bytes)
         # The key is (the sending handler's agent, a description of the destination).
         self._full: dict[tuple[int, str], _FullCycle] = {}
 
     async def admit(
-        self, mailbox: Mailbox, destination: str, backlog_bytes: Callable[[], int], receivers: Receivers
+        self, mailbox: CycleSender, destination: str, backlog_bytes: Callable[[], int], receivers: Receivers
     ) -> None:
         """Wait until a handler of ``mailbox`` may add a message to a cycle. Raises ``MailboxFull`` in a deadlock.
 
@@ -89,8 +115,9 @@ class CycleLimiter:
             if not cycle.senders and not cycle.is_deadlocked:
                 del self._full[key]
 
-    async def _wait_for_room(self, mailbox: Mailbox, backlog_bytes: Callable[[], int]) -> bool:
+    async def _wait_for_room(self, mailbox: CycleSender, backlog_bytes: Callable[[], int]) -> bool:
         """Wait until the backlog is below the limit, or the agent is closed. Returns False in a deadlock."""
+        node_id = mailbox.node_id if isinstance(mailbox, RemoteSender) else self._node_id
         size = backlog_bytes()
         progress_at = self._clock()
         while size >= self.limit_bytes and not mailbox.closed:
@@ -99,15 +126,15 @@ class CycleLimiter:
             size = backlog_bytes()
             if size < previous_size:
                 progress_at = self._clock()
-            elif self.graph.is_deadlocked(mailbox.agent_id, self._clock() - progress_at):
+            elif self.graph.is_deadlocked(AgentLocation(node_id, mailbox.agent_id), self._clock() - progress_at):
                 return False
         return True
 
 
-def cycle_error(mailbox: Mailbox, destination: str, problem: str) -> MailboxFull:
+def cycle_error(mailbox: CycleSender, destination: str, problem: str) -> MailboxFull:
     return MailboxFull(
-        f"{mailbox.handler_name} sends to {destination}, which it handles itself, and {problem}. This cycle would "
-        "deadlock, so the call has failed: create fewer messages per handled message, for example by skipping "
+        f"{mailbox.handler_name} sends to {destination}, whose messages lead back to it, and {problem}. This cycle "
+        "would deadlock, so the call has failed: create fewer messages per handled message, for example by skipping "
         "duplicates, or keep them on disk with durable=True"
     )
 

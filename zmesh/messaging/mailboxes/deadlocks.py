@@ -7,7 +7,7 @@ receiver makes room. If the handlers of all those receivers are waiting in the s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -28,6 +28,8 @@ class PeerWaits(Protocol):
     """The part of ``WaitQueries`` that the graph uses."""
 
     def awaited_by(self, agent: AgentLocation) -> list[AgentLocation]: ...
+
+    def receivers_of(self, agent: AgentLocation) -> Sequence[AgentLocation]: ...
 
 
 class _WaitingCall(Struct, eq=False):
@@ -81,13 +83,34 @@ class WaitGraph:
             return []
         return list(dict.fromkeys(agent for agents in awaited for agent in agents))
 
-    def is_deadlocked(self, agent_id: int, stalled_s: float) -> bool:
-        """Whether a local agent can never continue. Its call has seen no progress for ``stalled_s``."""
-        own = AgentLocation(self._node_id, agent_id)
+    def receivers_of(self, agent_id: int) -> list[AgentLocation]:
+        """Return the agents that any call of a local agent waits for, even if that agent is not known to be blocked."""
+        return list(dict.fromkeys(agent for call in self._calls.get(agent_id, ()) for agent in call.receivers()))
+
+    def leads_to(self, target: AgentLocation, agents: Sequence[AgentLocation]) -> bool:
+        """Whether one of these agents waits for ``target``, directly or indirectly.
+
+        The waits of other nodes' agents are requested when they are first needed, so call this repeatedly.
+        """
+        reached = dict.fromkeys(agents)
+        unvisited = list(reached)
+        while unvisited and target not in reached:
+            agent = unvisited.pop()
+            receivers: Sequence[AgentLocation] = ()
+            if agent.node_id == self._node_id:
+                receivers = self.receivers_of(agent.agent_id)
+            elif self.peers is not None:
+                receivers = self.peers.receivers_of(agent)
+            unvisited += [receiver for receiver in receivers if receiver not in reached]
+            reached |= dict.fromkeys(receivers)
+        return target in reached
+
+    def is_deadlocked(self, own: AgentLocation, stalled_s: float) -> bool:
+        """Whether an agent can never continue. Its call has seen no progress for ``stalled_s``."""
         if stalled_s < STUCK_S:
             # This early, only an agent that waits for nobody but itself is certain to be deadlocked. If it waits for
             # another agent, that agent's credit may still be on its way.
-            return self.awaited_by(agent_id) == [own]
+            return own.node_id == self._node_id and self.awaited_by(own.agent_id) == [own]
         # Visit every agent that this one waits for, directly or indirectly. One that waits for nobody can continue.
         reached = {own: None}
         unvisited = [own]

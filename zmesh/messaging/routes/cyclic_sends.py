@@ -93,12 +93,13 @@ class CyclicSender:
         outbox = route.outbox
         clock = self._plane.runtime.clock
         began_at = clock()
+        location = AgentLocation(self._plane.runtime.node_id, sender.agent_id)
 
         def is_holding_back_senders() -> bool:
             return bool(sender.backlog.held_senders)
 
         def is_deadlocked() -> bool:
-            return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)
+            return self._limiter.graph.is_deadlocked(location, clock() - began_at)
 
         # ``wait_unless`` gives up, and returns None, once its condition is true.
         if not is_holding_back_senders():

@@ -24,9 +24,8 @@ from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
 from zmesh.messaging.groups.queues.outages import Outages
 from zmesh.messaging.groups.queues.sender import NOT_SENT_AT_EXIT, STALL_CHECK_S, QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
+from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, CycleSender
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
-from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
@@ -54,6 +53,8 @@ class DeferredQueue(Struct):
     wait_until: float | None = None
     # After an outage, publishers add messages without waiting while ``kept_bytes`` is below this.
     ceiling_bytes: int = 0
+    # The messages of a cycle wait for no slot, because the mailboxes of its blocked handlers may occupy all slots.
+    is_cyclic: bool = False
 
     @property
     def kept_bytes(self) -> int:
@@ -89,8 +90,8 @@ class DeferredMessages:
     A *deferred* message stays on this node, and a background task sends it once a member of its queue group has room.
     Messages are deferred in two cases.
 
-    First, a member's handler publishes to its own queue group, which is full. The handler must not wait: if all members
-    did so, none would make room.
+    First, a member's handler publishes to a full queue group whose messages lead back to it, such as its own. The
+    handler must not wait: if all members did so, none would make room.
 
     Second, all members are unreachable, but may return. The messages that were in flight then come first. All such
     queue groups together keep up to ``KEPT_WINDOWS`` windows, beyond which the largest backlog loses its oldest ones.
@@ -119,15 +120,6 @@ class DeferredMessages:
         """Whether messages of the same queue group and priority are deferred, or have just filled its members."""
         return (message.queue, message.options.priority) in self._deferred
 
-    def queues_joined_by(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
-        """Return the queue groups that the mailbox's agent has joined, as (group or pattern, queue name) pairs."""
-        record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
-        return () if record is None else record.queues
-
-    def must_defer(self, mailbox: Mailbox, message: QueuedMessage) -> bool:
-        """Whether a handler's message is for the handler's own queue group, and cannot be sent at once."""
-        return message.queue in self.queues_joined_by(mailbox) and self.would_wait(message)
-
     def would_wait(self, message: QueuedMessage) -> bool:
         """Whether a message has a receiver, but cannot be sent at once."""
         if self.are_ahead_of(message):
@@ -140,19 +132,19 @@ class DeferredMessages:
         # An agent does not receive its own messages, so there is nothing to defer if it is the only member.
         return self._registry.table.index.all_members(message.queue) != [message.from_agent]
 
-    async def defer_until_room(self, mailbox: Mailbox, message: QueuedMessage) -> None:
+    async def defer_until_room(self, sender: CycleSender, message: QueuedMessage) -> None:
         """Keep a message until a member has room. Raises ``MailboxFull`` if too many are kept."""
         key = message.queue, message.options.priority
         topic, name = message.queue
         # ``CycleLimiter`` limits what handlers send to themselves. At its limit, this waits for the backlog to shrink,
         # and raises if that would be a deadlock.
         await self._cycles.admit(
-            mailbox,
+            sender,
             f"the queue group {name!r} of {topic!r}",
             partial(self._backlog_bytes, key),
             partial(self._members_of, message.queue),
         )
-        self._append_deferred(message)
+        self._append_deferred(message).is_cyclic = True
 
     def defer_or_drop(self, message: QueuedMessage) -> None:
         """Keep a message that was published with ``wait=False``, or drop it if a window of them is kept already."""
@@ -346,7 +338,7 @@ class DeferredMessages:
     async def _send_oldest(self, deferred: DeferredQueue) -> None:
         """Send the first message. It stays if its members are unreachable."""
         slots = self._sender.slots
-        if not slots.has_free:
+        if not slots.has_free and not deferred.is_cyclic:
             await slots.wait_and_take()
             # An outage may have changed the messages meanwhile.
             if not deferred.messages or deferred.messages[0].copies:

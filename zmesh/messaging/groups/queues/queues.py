@@ -10,19 +10,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost
+from zmesh.messaging.groups.queues.cycles import REMOTE_SUBSCRIBER, CycleFound, PublishingMember, QueueCycles
 from zmesh.messaging.groups.queues.deferred import DeferredMessages
 from zmesh.messaging.groups.queues.outages import Outages
-from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender
+from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender, WaitGuard
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OWNER
-from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions
@@ -50,7 +51,6 @@ class Queues:
         resume_window_s: float,
     ) -> None:
         self._runtime = plane.runtime
-        self._mailboxes = plane.mailboxes
         self._requests = plane.requests
         self._registry = registry
         self._outages = Outages(plane, registry, rpc, resume_window_s)
@@ -62,6 +62,7 @@ class Queues:
         self.sender = QueueSender(plane, registry, router, append)
         # ``cycles`` limits the work that a handler may create for its own agent.
         self.deferred = DeferredMessages(plane, registry, router, cycles, self.sender, self._outages)
+        self.cycles = QueueCycles(plane, registry, cycles.graph)
         plane.runtime.on_close.append(self._close)
 
     def peer_changed(self, node_id: str) -> None:
@@ -97,38 +98,44 @@ class Queues:
         envelope = b"%b\0%c%b%b" % (group.encode(), len(key_bytes), key_bytes, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
-        # ``OWNER`` is a context variable that is set within message handlers. If a handler is publishing, find the
-        # mailbox of its agent.
-        handler_mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
+        # ``OWNER`` is a context variable that is set within message handlers.
+        is_from_agent = OWNER.get() is not None or REMOTE_SUBSCRIBER.get() is not None
+        member = self.cycles.current_member() if is_from_agent else None
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
             # Receipts do not wait for members that the registry has forgotten.
             has_receipt = not self._outages.absent or queue in self.listed_of(group)
-            is_deferred = (options.is_droppable or handler_mailbox is not None) and await self._defer(
-                handler_mailbox, message
-            )
-            is_member = handler_mailbox is not None and bool(self.deferred.queues_joined_by(handler_mailbox))
-            if (is_deferred or await self._send_or_keep(message, is_from_member=is_member)) and has_receipt:
+            has_receiver = True
+            if options.is_droppable and self.deferred.would_wait(message):
+                self.deferred.defer_or_drop(message)
+            elif member is not None:
+                has_receiver = await self._send_for_member(member, message)
+            else:
+                has_receiver = await self._send_or_keep(message)
+            if has_receiver and has_receipt:
                 queued.append(message)
         return queued
 
-    async def _defer(self, handler_mailbox: Mailbox | None, message: QueuedMessage) -> bool:
-        """Defer a message if its publisher must not wait for room, and there is none. Returns whether it has."""
-        if message.options.is_droppable and self.deferred.would_wait(message):
-            self.deferred.defer_or_drop(message)
-            return True
-        # A handler that publishes to its own queue group must not wait for room there, because room may appear only
-        # when that handler returns.
-        if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
-            await self.deferred.defer_until_room(handler_mailbox, message)
-            return True
-        return False
+    async def _send_for_member(self, member: PublishingMember, message: QueuedMessage) -> bool:
+        """Like ``_send_or_keep``, but defer the message if room may appear only once its publisher has continued."""
+        must_defer = self.cycles.is_cyclic(member, message.queue) and self.deferred.would_wait(message)
+        if not must_defer:
+            try:
+                return await self._send_or_keep(message, partial(self.cycles.wait_unless_cyclic, member, message.queue))
+            except CycleFound:
+                message.tried = ()
+        await self.deferred.defer_until_room(member.sender, message)
+        return True
 
-    async def _send_or_keep(self, message: QueuedMessage, *, is_from_member: bool) -> bool:
-        """Send a message, or keep it because of an outage. Returns False if it has no receiver."""
+    async def _send_or_keep(self, message: QueuedMessage, guard: WaitGuard | None = None) -> bool:
+        """Send a message, or keep it because of an outage. Returns False if it has no receiver.
+
+        The ``guard`` is given if a member of a queue group is publishing, and may raise ``CycleFound``.
+        """
         if self.deferred.are_ahead_of(message):
             # The message must not overtake the deferred ones.
-            must_join = await self.deferred.wait_behind(message)
+            waiting = self.deferred.wait_behind(message)
+            must_join = await (waiting if guard is None else guard(waiting))
         else:
             must_join = bool(self._outages.absent) and self._outages.is_unreachable(message.queue)
         if must_join:
@@ -137,12 +144,15 @@ class Queues:
 
         # A handler whose agent has joined any queue group takes a slot even beyond the limit. Waiting could deadlock,
         # because the messages in that agent's own mailbox may occupy all slots.
-        if self.sender.slots.has_free or is_from_member:
+        if self.sender.slots.has_free or guard is not None:
             self.sender.slots.take()
         else:
             await self.sender.slots.wait_and_take()
         try:
-            is_sent = await self.sender.send(message)
+            is_sent = await self.sender.send(message, guard)
+        except CycleFound:
+            self.sender.slots.free(1)
+            raise
         except BaseException:
             # Ending a message also frees its slot.
             self.sender.end(message)

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,6 +47,13 @@ REMEDY: Final = "publish with durable=True to keep events until a member has han
 REDELIVERED_AFTER: Final = frozenset(
     (LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST)
 )
+
+
+T = TypeVar("T")
+
+
+class WaitGuard(Protocol):
+    def __call__(self, waiting: Awaitable[T], /) -> Awaitable[T]: ...
 
 
 class SentCopy(Struct, frozen=True):
@@ -295,8 +302,11 @@ class QueueSender:
 
     # -- sending a single message --------------------------------------------------------------------------------------
 
-    async def send(self, message: QueuedMessage) -> bool:
-        """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
+    async def send(self, message: QueuedMessage, guard: WaitGuard | None = None) -> bool:
+        """Send a message to a queue group member that has not been tried yet. Returns False if there is none.
+
+        Each wait for room runs through the ``guard``, which can end it with an exception.
+        """
         while True:
             # Choose the least busy member. If it is full, prefer any other that has room.
             try:
@@ -322,7 +332,7 @@ class QueueSender:
             destination.outstanding += 1
             try:
                 if has_to_wait or len(message.envelope) > INLINE_BYTES:
-                    number = await self._wait_and_append(route, message, is_blocked=has_to_wait)
+                    number = await self._wait_and_append(route, message, guard, is_blocked=has_to_wait)
                     self._request_outcomes_soon()
                 else:
                     number = outbox.append(route, message.envelope)
@@ -363,7 +373,9 @@ class QueueSender:
                 excluded.append(member)
         return None
 
-    async def _wait_and_append(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
+    async def _wait_and_append(
+        self, route: Route, message: QueuedMessage, guard: WaitGuard | None, *, is_blocked: bool
+    ) -> int:
         """Append a message once there is room, and return its record number.
 
         Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead.
@@ -376,7 +388,8 @@ class QueueSender:
             if is_blocked:
                 self._blocked_sends[scope] = message
             try:
-                return await self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
+                appending = self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
+                return await (appending if guard is None else guard(appending))
             finally:
                 self._blocked_sends.pop(scope, None)
 
