@@ -107,6 +107,20 @@ async def test_short_lived_clients_all_leave_and_the_one_that_has_their_descript
         await until(lambda: hub.peers() == ["resident"], "the visitors have left")
 
 
+def test_closing_warns_if_a_bare_peer_has_not_taken_the_last_messages(caplog):
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.linger = 0
+        dealer.rcvhwm = 1
+        with Hub(ANYWHERE, options={zmq.LINGER: 200}, **FOR_BARE_PEERS) as hub:
+            dealer.connect(hub.endpoint())
+            dealer.send(b"ready")
+            name = hub.receive(PATIENCE_S).name
+            picture = bytes(2**22)
+            for _ in range(20):
+                hub.send(name, picture)
+    assert "1 peer(s) may miss its last messages" in caplog.text
+
+
 class Router:
     """Gives a tracker the events and messages of a ROUTER in an order that real sockets produce only by chance."""
 

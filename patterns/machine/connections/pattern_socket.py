@@ -131,6 +131,8 @@ class PatternSocket:
 
         if config.publishes and any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind)):
             self._monitor = self._monitor or SocketMonitor.attach(socket)
+        if config.bind and self._machine.is_two_way and self._monitor is not None:
+            self._linger_watch = LingerWatch(self._owner, "peer")
         if config.publishes and self._monitor is not None:
             self._linger_watch = LingerWatch(self._owner)
             # A user who sets ``IMMEDIATE`` has chosen what happens during an outage.

@@ -36,10 +36,13 @@ class LingerWatch:
     ZeroMQ closes each connection once it has passed that connection's queue to the kernel. A connection that lasts
     for the whole period therefore loses the rest of its queue. A thread watches for that, because ZeroMQ lingers in
     the background, and the context may belong to the user.
+
+    A hub uses this too, because its bare peers confirm nothing. ``receiver`` is the word for one in the warning.
     """
 
-    def __init__(self, owner: str) -> None:
+    def __init__(self, owner: str, receiver: str = "subscriber") -> None:
         self._owner = owner
+        self._receiver = receiver
         self._connections: dict[int, TrafficMeter] = {}
         self._thread: threading.Thread | None = None
         self._has_ended = threading.Event()
@@ -83,10 +86,11 @@ class LingerWatch:
             has_ended = self._has_ended.wait(LINGER_POLL_S)
             if time.monotonic() >= until:
                 logger.warning(
-                    "%s was closed, and %d subscriber(s) may miss its last messages, which were not sent within %g s: "
+                    "%s was closed, and %d %s(s) may miss its last messages, which were not sent within %g s: "
                     "pass options={zmq.LINGER: milliseconds} to wait longer, or -1 for no limit",
                     self._owner,
                     len(connections),
+                    self._receiver,
                     linger_s,
                 )
                 return
