@@ -152,6 +152,19 @@ $(FRAMEWORKS)/.installed: examples/research_team/requirements.txt | $(BIN)/pytho
 .PHONY: frameworks
 frameworks: $(FRAMEWORKS)/.installed
 
+# The extended tier runs these programs against a hub. Locust brings gevent and a pytest plugin, so they stay out too.
+ZEROMQ_PROGRAMS := build/zeromq-programs
+ZEROMQ_PACKAGES := --target $(ZEROMQ_PROGRAMS) locust==2.49.0 imagezmq==1.2.0
+$(ZEROMQ_PROGRAMS)/.installed: | $(BIN)/python
+	@echo '== installing Locust and imagezmq into $(ZEROMQ_PROGRAMS)'
+	@rm -rf $(ZEROMQ_PROGRAMS)
+	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python $(ZEROMQ_PACKAGES) || \
+	  $(BIN)/python $(PIP) $(ZEROMQ_PACKAGES)
+	@touch $@
+
+.PHONY: zeromq-programs
+zeromq-programs: $(ZEROMQ_PROGRAMS)/.installed
+
 # The programs of examples/zeromq, and the tests of bindings/. One that its formatter or linter refuses is not built.
 # The test of a program that is not built is skipped, which in CI is a failure.
 EXAMPLES := build/examples
@@ -260,7 +273,7 @@ test-standard: test-requirements
 	@$(BIN)/python -m tests.run standard $(TIER_OPTIONS)
 
 .PHONY: test-extended
-test-extended: test-requirements
+test-extended: test-requirements zeromq-programs
 	@$(BIN)/python -m tests.run extended $(TIER_OPTIONS)
 ifeq ($(TESTS),)
 	@$(MAKE) --no-print-directory test-macos
