@@ -84,6 +84,8 @@ class LingerWatch:
         has_ended = False
         while connections and not has_ended:
             has_ended = self._has_ended.wait(LINGER_POLL_S)
+            # The clock is read last, so a connection that ends with the period never counts as flushed.
+            still_open = [meter for meter in connections if meter.is_open()]
             if time.monotonic() >= until:
                 logger.warning(
                     "%s was closed, and %d %s(s) may miss its last messages, which were not sent within %g s: "
@@ -94,7 +96,7 @@ class LingerWatch:
                     linger_s,
                 )
                 return
-            connections = [meter for meter in connections if meter.is_open()]
+            connections = still_open
 
 
 class OutageWarner:
