@@ -91,7 +91,7 @@ async def test_the_limit_covers_topics_that_were_joined_by_name(mesh):
     a, b = await nodes(mesh, "ab")
     hung = await Subscriber().join(b, [f"rows.{number}" for number in range(50)])
     source = await Source(2 * EVENTS_IN_LIMIT, 50).start(a)
-    await source.done
+    await asyncio.wait_for(source.done, 15)
     await hung.resume(mesh, source.sent)
     assert 0.95 * EVENTS_IN_LIMIT < hung.got < 1.05 * EVENTS_IN_LIMIT
 

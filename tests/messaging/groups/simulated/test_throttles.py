@@ -287,14 +287,20 @@ async def test_a_queue_group_that_keeps_up_is_not_held_back(mesh, places, second
     await mesh.until(lambda: len(shipper.got) == 600, 45)
 
 
-@pytest.mark.parametrize("places", ["abc", "aba"])
+@pytest.mark.parametrize("seconds", [SLOW_S, 1000])
 @directed
-async def test_a_queue_group_that_is_behind_does_not_count_as_faster(mesh, places):
-    a, b, c = await nodes(mesh, places, 4 * WINDOW)
-    readers = [await Reader().as_function(b), await Reader(0.45).as_function(c, "shipping")]
-    Writer(a, 300)
-    await finished(*readers)
-    assert [reader.got for reader in readers] == 2 * [list(range(300))]
+async def test_a_queue_group_that_is_behind_does_not_count_as_faster(mesh, seconds):
+    a, b = await nodes(mesh, "ab")
+    await Reader(seconds).as_function(b, "shipping")
+    Writer(a, 20)
+    backlogs = []
+    unicast = node_of(a.network).agent_manager.groups.unicast
+    await a.call(unicast.register, BacklogReport, lambda _node, report, _body: backlogs.append(report.backlog_bytes))
+    for _ in range(5):
+        await asyncio.sleep(0.4)
+        await a.call(unicast.send_control, "b", BacklogQuery("rows.0"))
+    await mesh.until(lambda: len(backlogs) == 5, 1)
+    assert (backlogs[0], backlogs[-1]) == (KEEPS_UP, None)
 
 
 @directed
