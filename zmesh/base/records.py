@@ -386,6 +386,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 10
 
     @property
+    def supports_shared_windows(self) -> bool:
+        """Whether the node's topics share a window for each subscribing node, which reports the arrival of frames."""
+        return self.protocol_revision >= 10
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

@@ -641,7 +641,9 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
 
-        await self.agent_manager.groups.leave_mesh(drain_s, lingers=self._may_linger())
+        # Ctrl-C cancels a program's main task.
+        is_interrupted = leaving is not None and leaving.cancelling() > 0
+        await self.agent_manager.groups.leave_mesh(drain_s, lingers=self._may_linger(), is_interrupted=is_interrupted)
         if self._retained is not None:
             await self._retained.leave(drain_s)
         if self._state_host is not None:

@@ -17,7 +17,8 @@ from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.frames import decode_topic_frame, encode
-from zmesh.messaging.protocol.topics import HeldFrame, PublisherEffect, SendRepair
+from zmesh.messaging.protocol.kept_frames import HeldFrame
+from zmesh.messaging.protocol.topics import PublisherEffect, SendRepair
 
 # The history holds recent frames, so that they can be resent to a node that has missed them. Named topics share another
 # history of the same size.
@@ -85,7 +86,9 @@ class BroadcastTopic(PublishedTopic):
         missing = [frame for frame in self._history if frame.first >= position and now - frame.at <= HISTORY_S]
         missing = [self._stamp_age(frame, now) for frame in missing]
         # This call also registers the subscriber, so it is needed even if its effects are not used.
-        effects = self.machine.receive_repair_request(now, node_id, position, missing)
+        effects = self.machine.receive_repair_request(
+            now, node_id, position, missing, expired_below=self.machine.next_record
+        )
         history_covers_gap = missing and missing[0].first == position
         if history_covers_gap:
             return (SendRepair(node_id, tuple(frame.data for frame in missing)),)

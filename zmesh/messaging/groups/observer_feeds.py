@@ -27,9 +27,9 @@ from zmesh.errors import PeerLost
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import RetainedRecord, encode
+from zmesh.messaging.protocol.kept_frames import HeldFrame, LargeFrame
 from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
-from zmesh.messaging.protocol.topics import HeldFrame, LargeFrame
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 

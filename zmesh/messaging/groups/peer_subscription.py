@@ -439,6 +439,7 @@ class IdleFeedScan:
     def __init__(self) -> None:
         self._positions: dict[bytes, int | None] = {}
         self._next_scan_at = 0.0
+        self.has_evicted = False
 
     def run_if_due(self, now: float, feeds: Mapping[bytes, TopicFeed], keep: Container[bytes]) -> list[bytes]:
         """Return the topics of the groups to unsubscribe from, which include none of ``keep``."""
@@ -452,6 +453,7 @@ class IdleFeedScan:
         to_evict = [topic for topic, position in idle.items() if self._positions.get(topic) == position]
         for topic in to_evict:
             del idle[topic]
+            self.has_evicted = True
         self._positions = idle
         self._next_scan_at = now + IDLE_FEED_S
         return to_evict

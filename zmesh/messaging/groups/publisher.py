@@ -13,6 +13,7 @@ called ``topic`` that has the type ``bytes``, such as ``control.topic``, is a to
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import partial
 from math import inf
 from typing import Final, Protocol
 
@@ -20,15 +21,17 @@ from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
+from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import NetworkError
 from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
-from zmesh.messaging.groups.backpressure.slow_consumers import HOLD_UP_S
+from zmesh.messaging.groups.backpressure.shared_windows import SharedWindows
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.broadcast_topic import BroadcastTopic
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS, ConflatingPublisher
+from zmesh.messaging.groups.interests.absences import AbsentSubscribers
 from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
 from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.interests.invitations import Invitations
@@ -52,10 +55,12 @@ from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind, TopicRecordGroup
+from zmesh.messaging.protocol.kept_frames import KeptFrames
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.replay import PAGE_BYTES, RECORD_BYTES
-from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, WaitingChoice, Withdrawal
-from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
+from zmesh.messaging.protocol.topic_codec import ArrivalReport, BusyNotice, RetainedRequest, WaitingChoice, Withdrawal
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, TAIL_WAIT, PastTopic
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
@@ -160,6 +165,10 @@ class Publisher:
         # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away, self.choices)
         positions = PositionRequests(runtime, links)
+        lag_s = runtime.with_min_wait(LAG_LIMIT_S)
+        self.paths = SubscriberPaths(runtime.window_bytes, lag_s, away, unicast.sharing_windows)
+        self._shared_windows = SharedWindows(runtime, self.paths)
+        self.kept = KeptFrames(runtime.window_bytes)
         self._parts = TopicParts(
             runtime,
             links,
@@ -178,9 +187,14 @@ class Publisher:
             self.choices,
             self._awaiting_acks,
             away,
+            self.paths,
+            self._shared_windows,
+            self.kept,
         )
+        self.absent = AbsentSubscribers(self._parts, self._topics, self.topic)
         # A node whose membership record lists a matching subscription is *invited* to connect to this publisher.
         self.invitations = Invitations(self._parts, self)
+        unicast.register(ArrivalReport, self._receive_arrival)
         unicast.register(BusyNotice, self._receive_busy_notice)
         unicast.register(Withdrawal, self._receive_withdrawal)
         unicast.register(RetainedRequest, self._offer_retained)
@@ -193,6 +207,7 @@ class Publisher:
             topic.close(error)
         self.conflating_publisher.close()
         self.invitations.close()
+        self.absent.close()
         self.history.publications.close()
         self._publish_socket.close()
 
@@ -231,6 +246,7 @@ class Publisher:
         number could deliver them twice to a node that has already accepted them. They therefore count as missed.
         """
         self.history.drop_frames()
+        self.kept.clear()
         for topic in self._topics.values():
             topic.drop_frames()
 
@@ -299,6 +315,10 @@ class Publisher:
 
         The node cannot know which topics match, so each of them *enlists* it: subscribes it, and tells it so.
         """
+        if node_id in self.kept.absences:
+            # Where its topics start depends on whether this is the same process, which the node's record will tell. A
+            # new process repeats its subscription.
+            return False
         was_added = self._patterns.add(node_id, pattern)
         if not was_added:
             self.refuse_subscription()  # The subscriber reports this limit itself.
@@ -385,6 +405,12 @@ class Publisher:
             topic.send_retained(node_id, control)
         topic.update_room()
 
+    def _receive_arrival(self, node_id: str, report: ArrivalReport, _body: bytes | None) -> None:
+        topic = self._topics.get(report.topic)
+        if topic is not None and report.incarnation == self._runtime.incarnation:
+            topic.machine.receive_arrival(self._runtime.clock(), node_id, report.arrived)
+            self._shared_windows.wake(node_id)
+
     def _receive_pattern_control(self, node_id: str, control: TopicControl, pattern: str) -> None:
         if control.topic != topic_of(pattern) or name_error(pattern):
             return
@@ -412,6 +438,13 @@ class Publisher:
             # Free the frames that need no longer be held for retransmission.
             topic.machine.release()
             topic.update_room()
+
+    def peer_connected(self, record: NodeRecord) -> None:
+        """Restore the subscriptions of a peer that has returned after its session had ended."""
+        node_id = record.node_id
+        if node_id in self.kept.absences:
+            for pattern in self.absent.restore(record, partial(self._may_subscribe, node_id)):
+                self._subscribe_pattern(node_id, pattern)
 
     def forget_peer(self, node_id: str) -> None:
         """Forget the subscriptions of a node that is gone, or has a new incarnation."""
@@ -442,6 +475,7 @@ class Publisher:
         for topic in self._topics.values():
             topic.machine.remove(node_id)
             topic.update_room()
+        self.paths.forget(node_id)
 
     def forget_incarnation(self, node_id: str) -> None:
         """Forget a peer's subscriptions, because its incarnation number has changed.
@@ -483,6 +517,7 @@ class Publisher:
         if changed_peers or self._runtime.access.enforced is not self._policy_of_history:
             self._policy_of_history = self._runtime.access.enforced
             self.history.drop_frames()
+            self.kept.clear()
         self.invitations.invite_all_matching()
 
     def _take_allowed_again(self) -> list[str]:
@@ -591,7 +626,7 @@ class Publisher:
 
     @property
     def is_sending(self) -> bool:
-        """Whether any reachable subscriber has yet to receive a published message."""
+        """Whether any reachable subscriber has yet to acknowledge a published message."""
         busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
         receiving = [node_id for node_id in busy if node_id not in self._away]
         awaited = {node_id: None for topic in self._awaiting_acks for node_id in topic.machine.awaited()}
@@ -605,11 +640,11 @@ class Publisher:
         return False
 
     def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
-        """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
+        """Yield each subscriber that may lack messages of a topic, their id prefix and their numbers."""
         for topic in self._awaiting_acks:
             for node_id, subscriber in topic.machine.subscribers.items():
-                if subscriber.position < topic.machine.next_record:
-                    yield node_id, topic.receipt_prefix, range(subscriber.position, topic.machine.next_record)
+                if subscriber.arrived < topic.machine.next_record:
+                    yield node_id, topic.receipt_prefix, range(subscriber.arrived, topic.machine.next_record)
 
     @property
     def is_inviting(self) -> bool:
@@ -668,14 +703,15 @@ class Publisher:
         machine = topic.machine
         behind = (node_id for node_id, node in machine.subscribers.items() if node.position < machine.next_record)
         for node_id in self.choices.nodes_with(WaitingChoice.BLOCK, topic.origin.group, behind):
-            # Progress also postpones the TAIL signal, without which a lost frame is never repaired. So record it late.
-            if node_id not in self._away and now - machine.subscribers[node_id].progress_at >= HOLD_UP_S:
-                machine.keep_waiting(now, node_id)
+            if node_id not in self._away:
+                machine.block_for(now, node_id)
 
     def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
         """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
         now = self._runtime.clock()
         patterns = self._patterns.of(node_id)
+        if node_id in self.paths.by_node:
+            self.paths.by_node[node_id].busy_at = now
         for topic in self._awaiting_acks:
             if node_id in topic.machine.awaited():
                 # The node receives the topic through its first matching pattern, or else by the group's name.
@@ -687,11 +723,9 @@ class Publisher:
 
     def tick(self, now: float) -> float:
         """Run the timers of the topics, incidents, history and throttles. Returns when to call this method again."""
-        # Topics ask for overdue acknowledgements, and stop waiting for subscribers that lag for too long. A subscriber
-        # does not lag while a large message to it is making progress.
+        # Topics ask for overdue acknowledgements, and stop waiting for subscribers that lag for too long.
         for node_id, name in self._large.poll_progress():
-            if name in self._topics:
-                self._topics[name].machine.keep_waiting(now, node_id)
+            self._record_transfer(now, node_id, name)
         for topic in [topic for topic, at in self._awaiting_acks.items() if at <= now]:
             if self.choices.by_node:
                 self._keep_waiting_for_blocking(topic, now)
@@ -724,7 +758,18 @@ class Publisher:
 
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
         topics_due = min(self._awaiting_acks.values(), default=inf)
-        return min(topics_due, history_due, throttles_due, incidents_due, self._throttles.wait_warnings.tick(now))
+        is_path_full = self.paths.full or self._shared_windows.waiting
+        paths_due = self._shared_windows.tick(now) if is_path_full else inf
+        absences_due = self.absent.tick(now) if self.kept.absences else inf
+        warnings_due = self._throttles.wait_warnings.tick(now)
+        return min(topics_due, history_due, throttles_due, incidents_due, paths_due, absences_due, warnings_due)
+
+    def _record_transfer(self, now: float, node_id: str, name: bytes) -> None:
+        """Keep a subscriber from lagging while a large message to it is making progress."""
+        if name in self._topics:
+            self._topics[name].machine.keep_waiting(now, node_id)
+        if node_id in self.paths.by_node:
+            self.paths.by_node[node_id].arrived_at = now
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""

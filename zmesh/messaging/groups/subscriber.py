@@ -52,7 +52,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import SHARED_ACK_S, SMALL_FRAME_BYTES
-from zmesh.messaging.protocol.topic_codec import LargeRepair, TopicStart
+from zmesh.messaging.protocol.topic_codec import ArrivalReport, LargeRepair, TopicStart
 from zmesh.messaging.protocol.topics import (
     PROMPT_POSITIONS_S,
     Deliver,
@@ -135,7 +135,7 @@ class Subscriptions:
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
-        self._reporter = FeedReporter(runtime, links, self.peers, self._busy_notices)
+        self._reporter = FeedReporter(runtime, links, unicast, self.peers, self._busy_notices)
         self.choices = ChoiceUpdates(runtime, unicast, members, self.peers)
         unicast.register(LargeRepair, self._receive_large)
 
@@ -412,23 +412,18 @@ class Subscriptions:
 
     # -- catching up ---------------------------------------------------------------------------------------------------
 
-    def start_at(self, peer: PeerSubscription, start: TopicStart, *, is_resumed: bool) -> None:
-        """Start a late subscription where the publisher says. Messages that the publisher has dropped count as lost.
-
-        ``is_resumed`` means that this node had the subscription when it last disconnected from the publisher.
-        """
+    def start_at(self, peer: PeerSubscription, start: TopicStart, first: int) -> None:
+        """Start a late subscription at message ``first``. Messages that the publisher has dropped count as lost."""
         topic = b"g" + start.group.encode() + b"\0"
         feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
         if feed is None or feed.is_confirmed:
             return
-        # A resumed subscription continues where ``disconnect`` has recorded its end.
-        received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
-        first = received_below if is_resumed and received_below else start.first
         now = self._runtime.clock()
         # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
         # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.
         self._deliver_all(feed, feed.subscriber.receive_subscribed(now, first))
-        self._skip_to(feed, start.oldest, now, known_detail="the publisher learned of the subscription too late")
+        detail = "the publisher learned of the subscription too late" if first == start.first else ""
+        self._skip_to(feed, start.oldest, now, detail)
         self._apply_control(peer, TopicControl(TopicControlKind.SUBSCRIBED, topic, peer.incarnation, start.end))
 
     def caught_up(self, peer: PeerSubscription) -> None:
@@ -499,6 +494,13 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is not None:
             peer.mark_away()
+
+    def report_gaps(self, node_id: str) -> None:
+        """Give up the missing messages of a publisher whose process has ended, and deliver those that wait for them."""
+        peer = self.peers.get(node_id)
+        for feed in [] if peer is None else list(peer.feeds.values()):
+            detail = "the publisher has ended before it could send them again"
+            self._skip_to(feed, feed.subscriber.known_end, self._runtime.clock(), detail)
 
     def disconnect(self, node_id: str) -> None:
         """Remove a peer that is permanently gone, or has a new incarnation."""
@@ -776,10 +778,16 @@ class FeedReporter:
     """
 
     def __init__(
-        self, runtime: NodeRuntime, links: LinkTable, peers: Mapping[str, PeerSubscription], busy_notices: BusyNotices
+        self,
+        runtime: NodeRuntime,
+        links: LinkTable,
+        unicast: UnicastChannel,
+        peers: Mapping[str, PeerSubscription],
+        busy_notices: BusyNotices,
     ) -> None:
         self._runtime = runtime
         self._links = links
+        self._unicast = unicast
         self._peers = peers
         self._busy_notices = busy_notices
         self.prompt = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
@@ -796,6 +804,10 @@ class FeedReporter:
             if report.repair and feed.node_id in self._peers:
                 # The publisher may have closed the connection, which a SUB socket notices only when it sends.
                 self._peers[feed.node_id].probe(feed.topic)
+        if subscriber.held_bytes and feed.node_id in self._unicast.sharing_windows:
+            arrived = subscriber.take_arrival()
+            if arrived:
+                self._unicast.send_control(feed.node_id, ArrivalReport(feed.topic, feed.incarnation, arrived))
 
         due = subscriber.next_deadline()
         if due is None:

@@ -41,6 +41,7 @@ from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
+from zmesh.messaging.groups.backpressure.shared_windows import SharedWindows
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
@@ -81,15 +82,15 @@ from zmesh.messaging.protocol.frames import (
     encode,
     trace_of,
 )
+from zmesh.messaging.protocol.kept_frames import HeldFrame, KeptFrames, LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
 from zmesh.messaging.protocol.topic_codec import WaitingChoice
 from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     MAX_LATE_FRAMES,
     TAIL_WAIT,
-    HeldFrame,
-    LargeFrame,
     NotifySubscriber,
     PastTopic,
     PublisherEffect,
@@ -149,6 +150,9 @@ class TopicParts(Struct, frozen=True):
     # first check comes after ``TAIL_WAIT.first_s``, when a silent subscriber is told how far the topic has got.
     awaiting_acks: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
+    paths: SubscriberPaths  # what is in flight to each subscribing node
+    shared_windows: SharedWindows  # the topics that wait for those paths
+    kept: KeptFrames  # the frames that subscribers lack in an outage
 
 
 class PublishedTopic(SendQueue):
@@ -208,7 +212,15 @@ class PublishedTopic(SendQueue):
         runtime = parts.runtime
         super().__init__(runtime.window_bytes)
         self.topic = topic
-        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, parts.away)
+        self.machine = TopicPublisher(
+            runtime.window_bytes,
+            past,
+            runtime.least_wait_s,
+            parts.away,
+            group=group_of(topic) or "",
+            paths=parts.paths,
+            kept=parts.kept,
+        )
         self.meter = TopicMeter()
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
@@ -473,6 +485,8 @@ class PublishedTopic(SendQueue):
         # Keep the frame for retransmission, and count it against flow control. ``link_copies`` sends it to the
         # subscribers that do not listen on the PUB socket yet.
         now = runtime.clock()
+        if parts.choices.by_node or record_groups[0].is_droppable:
+            self._drop_on_crowded_paths(now, record_groups)
         link_copies = machine.published(now, count, data)
         parts.positions.frames_published(now)
         if parts.throttles.groups and _uses_credit(record_groups):
@@ -491,11 +505,12 @@ class PublishedTopic(SendQueue):
             return frame
         if parts.links.uses_preambles:
             parts.links.send_preambles(machine.subscribers)
-        # This call never blocks. A subscriber that lags too far behind misses the frame.
-        parts.publish_socket.publish(data)
+        if not machine.withheld_count:
+            parts.publish_socket.publish(data)  # This call never blocks.
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             # A small urgent frame takes both paths, and subscribers drop the copy that arrives second.
-            link_copies = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
+            receivers = machine.subscribers if machine.withheld_count else machine.active()
+            link_copies = tuple(SendRepair(node_id, (data,)) for node_id in receivers if node_id not in parts.away)
         if link_copies:
             self.notify_subscribers(link_copies, frame.priority)
         statistics.frames_sent += 1
@@ -544,7 +559,7 @@ class PublishedTopic(SendQueue):
     def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
         """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
 
-    def try_send_in_batch(self, batch: FlushBatch) -> bool:
+    def try_send_in_batch(self, batch: FlushBatch) -> bool:  # noqa: C901  # Splitting this hot path would add calls.
         """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
 
         Returns False if ``send_and_deliver`` must follow: the frame was not added, or local agents need it too.
@@ -565,9 +580,10 @@ class PublishedTopic(SendQueue):
         fits_in_batch = pending_bytes <= INLINE_BYTES and batch.room_bytes > 0
         if not (has_frame and fits_in_batch and self._priority == NORMAL):
             return False
+        if parts.choices.by_node or record_groups[0].is_droppable:
+            self._drop_on_crowded_paths(batch.now, record_groups)
         for node_id, subscriber in machine.subscribers.items():
-            # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
-            # False makes the caller send the frame on the PUB socket, which drops frames when its queue is full.
+            # Do not batch for a lagging subscriber, because ``_send_frame`` may have to leave it out.
             is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
             if not is_open:
                 return False
@@ -638,7 +654,11 @@ class PublishedTopic(SendQueue):
             self._parts.awaiting_acks.pop(self, None)
         else:
             self._parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
+            if self.machine.withheld_count:
+                self.notify_subscribers(self.machine.next_page(now, node_id))
             self.skip_too_large(node_id, position)
+        if self._parts.shared_windows.waiting:
+            self._parts.shared_windows.wake(node_id)
         is_short_of_credit = self.budget_base < self.frame_bytes
         # ``_ticket`` is 0 if no sender has ever waited.
         may_have_waiters = self._ticket or self._receipts.waiting
@@ -651,16 +671,18 @@ class PublishedTopic(SendQueue):
         Returns the numbers of the first message that it should get, and of the oldest that can still be sent.
         """
         start = self.machine.rewind(self._runtime.clock(), node_id, since, first, frames)
+        self.check_soon()
+        return start
+
+    def check_soon(self) -> None:
+        """Look for subscribers that are behind at the next tick, unless a check is scheduled."""
         if self not in self._parts.awaiting_acks:
             self._parts.awaiting_acks[self] = 0.0
             self._runtime.timers.wake(TimerGroup.TOPICS)
-        return start
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
         """Send control messages and retransmissions to subscribers. ``priority`` applies to the retransmissions."""
-        if self not in self._parts.awaiting_acks:
-            self._parts.awaiting_acks[self] = 0.0
-            self._runtime.timers.wake(TimerGroup.TOPICS)
+        self.check_soon()
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):
@@ -733,11 +755,15 @@ class PublishedTopic(SendQueue):
         history = self._parts.history.frames_since(self.origin.group or "", -inf)
         # Leave out expired frames only if the gap is large. A small gap is always repaired in full, because older zmesh
         # versions deliver those messages too.
+        expired_below = 0
         if position in self._numbers_with_ttl:
+            kept = list(self._parts.kept.frames_from(self.origin.group or "", position))
             missing_frames = sum(1 for frame in history if frame.first >= position)
-            if missing_frames > MAX_LATE_FRAMES:
+            if max(missing_frames, len(kept)) > MAX_LATE_FRAMES:
                 history = [frame for frame in history if not self._has_expired(frame, now)]
-        return self.machine.receive_repair_request(now, node_id, position, history)
+                ends = (frame.first + frame.count for frame in kept if self._has_expired(frame, now))
+                expired_below = max(ends, default=0)
+        return self.machine.receive_repair_request(now, node_id, position, history, expired_below)
 
     def _has_expired(self, frame: HeldFrame, now: float) -> bool:
         has_message_without_ttl = frame.first + frame.count > self._numbers_with_ttl.stop
@@ -830,10 +856,25 @@ class PublishedTopic(SendQueue):
         if self._parts.throttles.groups:
             room = min(room, self._parts.throttles.room_bytes(self.origin.group))
         room_here = self._runtime.window_bytes - self._local_backlog_bytes
-        if room <= 0 or room_here <= 0 or self._parts.history.is_full:
+        is_path_full = self._parts.paths.full and self._parts.shared_windows.must_wait(self, self._full_paths())
+        if room <= 0 or room_here <= 0 or is_path_full or self._parts.history.is_full:
             return -self._urgent_excess_bytes
         self._urgent_excess_bytes = 0
         return room if room < room_here else room_here
+
+    def _full_paths(self) -> list[str]:
+        """Return the subscribing nodes whose shared window is full, except those that have chosen to drop."""
+        nodes = (node_id for node_id in self._parts.paths.full if node_id in self.machine.subscribers)
+        choices = self._parts.choices
+        return [node_id for node_id in nodes if choices.of(node_id, self.origin.group) is not WaitingChoice.DROP]
+
+    def _drop_on_crowded_paths(self, now: float, record_groups: list[TopicRecordGroup]) -> None:
+        """Keep a frame from the nodes behind a crowded path, as far as the user has chosen not to wait for them."""
+        nodes = [node_id for node_id, subscriber in self.machine.subscribers.items() if subscriber.path.is_crowded(now)]
+        if nodes and _uses_credit(record_groups):
+            nodes = self._parts.choices.nodes_with(WaitingChoice.DROP, self.origin.group, nodes)
+        for node_id in nodes:
+            self.machine.drop_for(now, node_id)
 
     def _reset_budget(self) -> None:
         """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
@@ -852,6 +893,11 @@ class PublishedTopic(SendQueue):
         if self._receipts.waiting:
             self._receipts.acknowledge(self.acked)
         self.update_credit(self._refresh_credit())
+
+    def has_budget(self) -> bool:
+        """Recalculate the budget, which does not change by itself when other topics fill a shared window."""
+        self.update_room()
+        return self.budget > 0
 
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes that local agents have finished with."""
@@ -877,6 +923,10 @@ class PublishedTopic(SendQueue):
         return not is_busy and not is_wanted and self.machine.is_settled
 
     @property
+    def waiting_bytes(self) -> int:
+        return sum(waiter.size for waiter in self.waiters)
+
+    @property
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
@@ -889,6 +939,7 @@ class PublishedTopic(SendQueue):
         if self.is_waiting_for_peers:
             slow = self.machine.slow_subscribers()
             nodes += [node_id for node_id in self.machine.awaited() if node_id in slow]
+            nodes += self._full_paths()
         if self._local_backlog_bytes >= self._runtime.window_bytes > self.undelivered_bytes:
             nodes.append(self._runtime.node_id)
         by_choice = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
@@ -909,7 +960,7 @@ class PublishedTopic(SendQueue):
     @property
     def is_waiting_for_peers(self) -> bool:
         """Whether the frames that are kept for other nodes leave no room for more."""
-        return self.machine.room_bytes <= 0 or self._parts.history.is_full
+        return self.machine.room_bytes <= 0 or bool(self._full_paths()) or self._parts.history.is_full
 
     @property
     def has_reserve(self) -> bool:

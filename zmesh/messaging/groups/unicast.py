@@ -28,9 +28,10 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, RetainedPage, encode, encode_retained
+from zmesh.messaging.protocol.kept_frames import LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
-from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
+from zmesh.messaging.protocol.topics import ROOM_WINDOWS
 from zmesh.messaging.runtime import NodeRuntime
 
 NORMAL: Final = int(MessagePriority.NORMAL)
@@ -63,6 +64,8 @@ class UnicastChannel:
         self.supporting_throttles: dict[str, None] = {runtime.node_id: None}
         # These nodes, which include this one, run version 0.10 or later, and obey a subscriber's ``overflow=``.
         self.supporting_choices: dict[str, None] = {runtime.node_id: None}
+        # These peers run version 0.10 or later. Their topics share a window, for which subscribers report arrivals.
+        self.sharing_windows: dict[str, None] = {}
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
@@ -77,6 +80,7 @@ class UnicastChannel:
             (self.taking_repairs, record.supports_unicast_repairs),
             (self.supporting_throttles, record.supports_throttles),
             (self.supporting_choices, record.supports_overflow_choices),
+            (self.sharing_windows, record.supports_shared_windows),
         ):
             if is_supported:
                 nodes[record.node_id] = None
@@ -88,6 +92,7 @@ class UnicastChannel:
         self.taking_repairs.pop(node_id, None)
         self.supporting_throttles.pop(node_id, None)
         self.supporting_choices.pop(node_id, None)
+        self.sharing_windows.pop(node_id, None)
         self._drop_body(node_id)
 
     def _drop_body(self, node_id: str) -> None:

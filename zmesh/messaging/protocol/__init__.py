@@ -14,6 +14,8 @@ in the simulator. docs/spec/ specifies the formats.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.
 - ``loss_log``: a bounded log of lost messages.
 - ``topics``: reliable publish/subscribe.
+- ``paths``: the window and the measure of progress that all topics share towards one subscribing node.
+- ``kept_frames``: the frames that a publisher keeps for subscribers in an outage.
 - ``replay``: retained messages, and their replay to agents that join late.
 - ``arrivals``: whether a missing frame of a topic may still be in transit.
 - ``topic_codec``: published messages that are sent over a link.

@@ -280,6 +280,14 @@ class ChoiceUpdate(Struct, array_like=True, frozen=True, gc=False, tag=19):
     choice: WaitingChoice
 
 
+class ArrivalReport(Struct, array_like=True, frozen=True, gc=False, tag=20):
+    """Says that a topic's frames below message number ``arrived`` have arrived, but that the handlers are full."""
+
+    topic: _Topic
+    incarnation: _Number
+    arrived: _Number
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
@@ -309,6 +317,7 @@ UnicastMessage = (
     | WaitQuery
     | WaitReport
     | ChoiceUpdate
+    | ArrivalReport
 )
 
 _decoder = LateDecoder(UnicastMessage)

@@ -5,7 +5,9 @@ subscriber reports its *position*: the number of the next message that it needs.
 slowest subscriber has them. A subscriber that sees a gap asks for a *repair*, a retransmission over its link. If a
 subscriber is behind and silent, the publisher sends it a TAIL signal with the topic's latest position.
 
-Apart from the held frames, the publishing node keeps a *history* of its recent frames, which can also serve repairs.
+Apart from the held frames, the publishing node has a *history* of its recent frames, which can also serve repairs, and
+*keeps* the frames that a subscriber lacks in an outage (``kept_frames.py``). All topics share the *path* to each
+subscribing node (``paths.py``).
 
 ``TopicPublisher`` and ``TopicSubscriber`` are the two sides. Each has a section below, which can be read by itself.
 In names, a *record* is a message, and a *group* is a topic. ``replay.py`` serves agents that join late.
@@ -16,13 +18,25 @@ from __future__ import annotations
 import enum
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain
+from math import inf
 from operator import attrgetter
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.limits import MAX_NUMBER
+from zmesh.messaging.protocol.kept_frames import (
+    FRAME_OVERHEAD_BYTES,
+    HeldFrame,
+    KeptFrames,
+    LargeFrame,
+    cost_of,
+    frames_from,
+)
+from zmesh.messaging.protocol.paths import PROMPT_ARRIVAL_S, SubscriberPath, SubscriberPaths
 
 # -- the publisher -----------------------------------------------------------------------------------------------------
 #
@@ -32,8 +46,11 @@ from zmesh.base.backoff import Backoff
 # - ``invite``: it is expected to subscribe, so frames are held for it while it connects.
 #
 # One stopped process must not stop the mesh, so there are two kinds of subscribers that publishing does not wait for:
-# - A *lagging* one has made no progress for ``LAG_LIMIT_S``. It loses the messages that have left the history.
-# - One that is *away* is presumed dead. It may return, so its frames are held while they fit into half of the window.
+# - A *lagging* one has made no progress for ``LAG_LIMIT_S``.
+# - One that is *away* is presumed dead, but may return.
+#
+# Their frames are kept, and they catch up on them one *page* at a time. The exception is a *skipped* subscriber, which
+# lags because its handlers are stalled. It loses the messages that have left the history.
 
 LAG_LIMIT_S: Final = 5.0
 # An invited node has this much longer, because it must find and dial the publisher first.
@@ -44,8 +61,10 @@ TAIL_WAIT: Final = Backoff(0.2, 2.0)
 # The signal therefore also waits for the time that the held frames need at this rate, up to ``MAX_TRANSIT_S``.
 SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # A lost frame must be repaired well within ``LAG_LIMIT_S``.
-# The limit is half of the publish socket's high-water mark, so that the socket never drops a held frame.
+# Publishing to a topic also waits while this many of its frames are unacknowledged.
 MAX_HELD_FRAMES: Final = 512
+# The pages of all topics in which a node is catching up fill one window together, with at most this many frames.
+MAX_PAGED_FRAMES: Final = 4096
 # A subscriber that keeps falling behind still gets what it has missed, if that is at most this many frames and a
 # sixteenth of the window.
 MAX_LATE_FRAMES: Final = 32
@@ -68,19 +87,6 @@ class NotifySubscriber(Struct, frozen=True):
     position: int
 
 
-class LargeFrame(Struct, frozen=True):
-    """A frame of one message that is too large for the publish socket. Each subscriber gets it like a repair."""
-
-    first: int
-    priority: int
-    # ``head`` is the encoded frame with an empty payload, and ``body`` is the payload.
-    head: bytes
-    body: bytes
-
-    def __len__(self) -> int:
-        return len(self.head) + len(self.body)
-
-
 class SendRepair(Struct, frozen=True):
     """Send these published frames again, to this subscriber alone."""
 
@@ -97,17 +103,6 @@ class SubscriberLagging(Struct, frozen=True):
 PublisherEffect = NotifySubscriber | SendRepair | SubscriberLagging
 
 
-class HeldFrame(Struct, gc=False):
-    """A frame of ``count`` messages from number ``first`` on, which was published at the time ``at``."""
-
-    first: int
-    count: int
-    data: bytes | LargeFrame
-    at: float
-    # The group is set only in a publisher's history, which has the frames of all groups.
-    group: str = ""
-
-
 class _Subscriber(Struct):
     """What the publisher knows about one subscribing node.
 
@@ -119,7 +114,10 @@ class _Subscriber(Struct):
         invite      assumed, so it gets no direct copies              no              until it subscribes or progresses
     """
 
+    path: SubscriberPath
     position: int  # The node has every message below this number.
+    # The frames below this number are no longer in flight. It is above ``position`` while the node's handlers are full.
+    arrived: int
     progress_at: float
     tail_at: float  # The next TAIL signal is due at this time, unless the node catches up.
     tail_wait_s: float = TAIL_WAIT.first_s
@@ -128,6 +126,31 @@ class _Subscriber(Struct):
     is_listening: bool = True  # If false, the publish socket misses the node, so it gets a copy of each frame.
     is_by_pattern: bool = False  # The node subscribed by a pattern, and may not know that this topic exists.
     is_invited: bool = False  # The node has not subscribed yet, but its registry record says that it may.
+    in_flight_bytes: int = 0  # This topic's part of ``path.in_flight_bytes``.
+    full_since: float | None = None  # The node has reported since this time that its handlers are full.
+    is_skipped: bool = False
+    skipped_below: int = 0  # The node's last skipping ended at this number. It gets no kept frames below it.
+    # The node gets no new frames, because it is catching up, or its path is overloaded. It is also ``lagging``.
+    is_withheld: bool = False
+    withheld_at: float = 0.0
+    withheld_from: int = 0  # The frames below this number were published before then.
+    paged_at: float = -inf  # The last page was sent at this time.
+    blocks_at: float = -inf  # The node was last known to live, with a subscriber that has chosen ``BLOCK``.
+    resent_below: int = 0  # The last page ended at this number. It is 0 unless the node is catching up.
+
+    @property
+    def is_dropping(self) -> bool:
+        """Whether new frames are neither sent to the node, nor kept for it, nor counted as in flight."""
+        return self.is_skipped and self.is_withheld
+
+    @property
+    def needed_from(self) -> int:
+        """The first message whose frame must be kept: for a repair, or to measure what is in flight."""
+        if self.is_dropping:
+            return MAX_NUMBER
+        if self.is_skipped:
+            return self.arrived
+        return max(self.position, min(self.arrived, self.skipped_below))
 
 
 class PastTopic(Struct, frozen=True):
@@ -146,20 +169,24 @@ class TopicPublisher:
 
     For example, messages 1 to 9 are published, A reports position 10, and B reports 7. ``acked`` is then 7, and 7 to 9
     are held. B is sent TAIL(10), and should request a repair from 7. If B stays silent for ``LAG_LIMIT_S``, it is
-    lagging: ``acked`` becomes 10, and the frames are dropped. Once B reports progress, it is waited for again.
+    lagging: ``acked`` becomes 10, and the frames leave the window. Once B reports progress, it is waited for again.
     """
 
     __slots__ = (
         "_are_all_listening",
         "_away",
+        "_group",
         "_held_frames",
+        "_kept",
         "_lag_s",
         "_past",
+        "_paths",
         "_window",
         "held_bytes",
         "next_record",
         "subscribers",
         "was_published_to",
+        "withheld_count",
     )
 
     def __init__(
@@ -168,15 +195,22 @@ class TopicPublisher:
         past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
         least_wait_s: float = 0.0,
         away: Collection[str] = (),
+        *,
+        group: str = "",
+        paths: SubscriberPaths | None = None,
+        kept: KeptFrames | None = None,
     ) -> None:
         """Create a topic, or continue the one that ``past`` describes.
 
         ``away`` is a live collection of the nodes that are dead or have left. Call ``release`` when one is added.
-        ``least_wait_s`` is the configured minimum of all timeouts.
+        ``least_wait_s`` is the configured minimum of all timeouts. A node's topics share ``paths`` and ``kept``.
         """
         self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
+        self._group = group
+        self._paths = paths or SubscriberPaths(window_bytes, self._lag_s, away, reporting=())
+        self._kept = kept or KeptFrames(window_bytes)
         self._held_frames: deque[HeldFrame] = deque()
         self.subscribers: dict[str, _Subscriber] = {}
         # While this is false, some subscriptions may not have reached the publish socket: see ``send_directly``.
@@ -184,6 +218,8 @@ class TopicPublisher:
         self.held_bytes = 0  # The total size of the frames in ``_held_frames``.
         self.next_record = past.next_record  # The next published message gets this number.
         self.was_published_to = False
+        # While any subscriber is withheld, frames must not go to the publish socket, which cannot leave out a node.
+        self.withheld_count = 0
         self._past = past
 
     # -- holding frames until they are acknowledged --------------------------------------------------------------------
@@ -195,26 +231,76 @@ class TopicPublisher:
             return 0
         return self._window - self.held_bytes
 
-    def published(self, now: float, count: int, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
-        """Hold a published frame of ``count`` messages. Returns copies for subscribers that do not listen yet."""
-        is_waited_for = False
-        for subscriber in self.subscribers.values():
-            if not subscriber.lagging:
-                is_waited_for = True
-            # If the subscriber had everything until now, its time to answer starts now.
-            if subscriber.position == self.next_record:
-                subscriber.progress_at = now
-                subscriber.tail_at = now + TAIL_WAIT.first_s
-        if is_waited_for:
-            self._held_frames.append(HeldFrame(self.next_record, count, data, now))
-            self.held_bytes += len(data)
+    def published(  # noqa: C901  # Splitting this hot path would add calls.
+        self, now: float, count: int, data: bytes | LargeFrame
+    ) -> tuple[PublisherEffect, ...]:
+        """Hold a published frame of ``count`` messages. Returns copies for the subscribers that the socket misses."""
+        first = self.next_record
         self.next_record += count
         self.was_published_to = True
-        if self._away:
-            self.release()
+        size = len(data)
+        cost = size + FRAME_OVERHEAD_BYTES
+        is_waited_for = False
+        for subscriber in self.subscribers.values():
+            path = subscriber.path
+            # If the subscriber had everything until now, its time to answer starts now.
+            if subscriber.position == first:
+                subscriber.progress_at = now
+                subscriber.tail_at = now + TAIL_WAIT.first_s
+            if subscriber.lagging and subscriber.is_dropping:
+                continue
+            if not path.in_flight_bytes:
+                path.arrived_at = now
+            subscriber.in_flight_bytes += cost
+            path.in_flight_bytes += cost
+            if path.in_flight_bytes >= path.window_bytes:
+                self._check_path(now, subscriber)
+            if not subscriber.lagging:
+                is_waited_for = True
+            elif subscriber.is_skipped and not _is_reached(subscriber, data):
+                # The node will never report this frame, and does not want it later.
+                self._set_arrived(subscriber, self.next_record)
+
+        if self.subscribers or self._kept.absences:
+            self._held_frames.append(HeldFrame(first, count, data, now, self._group))
+            self.held_bytes += size
+            if self._kept.absences:
+                for node_id in self._kept.absent_subscribers(self._group):
+                    self._kept.absences[node_id].missing += count
+            if self._away or not is_waited_for:
+                self.release()
+        if self.withheld_count:
+            receiving = (node_id for node_id, s in self.subscribers.items() if not s.is_withheld)
+            return tuple(SendRepair(node_id, (data,)) for node_id in receiving if node_id not in self._away)
         if not self._are_all_listening:
             return self.send_directly(data)
         return ()
+
+    def _check_path(self, now: float, subscriber: _Subscriber) -> None:
+        """Apply the limits of a path that has a whole shared window in flight."""
+        path = subscriber.path
+        path.check_window(now)
+        # What seems to be in flight to an older node may be waiting for the handlers of its other topics.
+        is_stalled = path.reports_arrivals and path.is_stalled(now)
+        if path.is_overloaded and (subscriber.lagging or is_stalled):
+            self._withhold(now, subscriber)
+
+    def _withhold(self, now: float, subscriber: _Subscriber) -> None:
+        if not subscriber.is_withheld:
+            subscriber.is_withheld = subscriber.lagging = True
+            subscriber.withheld_at = now
+            subscriber.withheld_from = self.next_record
+            self.withheld_count += 1
+            subscriber.path.withheld_topics += 1
+
+    def _stop_withholding(self, subscriber: _Subscriber) -> None:
+        if subscriber.is_dropping:
+            self._set_arrived(subscriber, self.next_record)
+        if subscriber.is_withheld:
+            subscriber.is_withheld = False
+            subscriber.resent_below = 0
+            self.withheld_count -= 1
+            subscriber.path.withheld_topics -= 1
 
     def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
@@ -223,28 +309,113 @@ class TopicPublisher:
         return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
-        """Record that a subscriber has every message below ``position``. Returns whether all have all messages now."""
+        """Record that a subscriber has every message below ``position``. Returns whether all have all messages now.
+
+        If the result is false, call ``next_page``.
+        """
         subscriber = self.subscribers.get(node_id) or self._get_or_add_subscriber(now, node_id, position)
         end = self.next_record
         if subscriber.position < position <= end:
+            path = subscriber.path
+            took_s = now - subscriber.progress_at
+            is_path_clear = not path.excused_bytes and path.in_flight_bytes < path.window_bytes
+            if position == end and is_path_clear and took_s <= PROMPT_ARRIVAL_S:
+                # This is ``_record_arrival`` for the usual case, without its calls.
+                path.in_flight_bytes -= subscriber.in_flight_bytes
+                path.arrived_at = now
+                subscriber.in_flight_bytes = 0
+                subscriber.arrived = end
+            else:
+                self._record_arrival(now, subscriber, position)
             # A TAIL signal would make a slow subscriber request frames that it has merely not read yet. So the longer
             # this report took, the longer the next signal waits.
             wait_s = TAIL_WAIT.first_s
-            if 2 * (now - subscriber.progress_at) > wait_s:
-                wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
+            if 2 * took_s > wait_s:
+                wait_s = TAIL_WAIT.longer(took_s)
             subscriber.position = position
             subscriber.progress_at = now
-            subscriber.lagging = subscriber.has_skipped = subscriber.is_invited = False
+            subscriber.full_since = None
+            subscriber.has_skipped = subscriber.is_invited = False
             subscriber.tail_wait_s = wait_s
             subscriber.tail_at = now + wait_s
+            if subscriber.lagging:
+                self._resume(subscriber)
         for other in self.subscribers.values():
             if other.position < end:
                 self.release()
                 return False
+        if self._kept.size_bytes or self._kept.absences:
+            self.release()
+            return True
         # Everyone has everything, so all frames can be dropped without the checks of ``release``.
         self._held_frames.clear()
         self.held_bytes = 0
         return True
+
+    def _resume(self, subscriber: _Subscriber) -> None:
+        """Wait again for a lagging subscriber that has made progress, unless it has yet to catch up."""
+        if subscriber.position == self.next_record:
+            self._stop_withholding(subscriber)
+        if subscriber.is_withheld:
+            return
+        if subscriber.is_skipped:
+            subscriber.is_skipped = subscriber.lagging = False
+            subscriber.skipped_below = self.next_record
+        elif subscriber.in_flight_bytes <= self._window:
+            subscriber.lagging = False
+
+    def receive_arrival(self, now: float, node_id: str, arrived: int) -> None:
+        """Record that the frames below ``arrived`` have reached a node whose handlers are full."""
+        subscriber = self.subscribers.get(node_id)
+        if subscriber is None or arrived > self.next_record:
+            return
+        if subscriber.full_since is None:
+            subscriber.full_since = now
+        # A node that is catching up may have dropped the frames that have arrived ahead of their turn.
+        if not subscriber.resent_below:
+            self._record_arrival(now, subscriber, arrived)
+            self.release()
+
+    def _record_arrival(self, now: float, subscriber: _Subscriber, arrived: int) -> None:
+        if arrived > subscriber.arrived and subscriber.is_dropping:
+            # The frames are gone, but all of them were published before the dropping began.
+            subscriber.path.record_arrival(now, subscriber.withheld_at)
+            subscriber.arrived = arrived
+        elif arrived > subscriber.arrived:
+            # A page has old frames, but only a window of them can be ahead of any new frame.
+            oldest = None if subscriber.resent_below else next(self._frames_from(subscriber.arrived), None)
+            subscriber.path.record_arrival(now, now if oldest is None else oldest.at)
+            self._set_arrived(subscriber, arrived)
+
+    def _set_arrived(self, subscriber: _Subscriber, arrived: int) -> None:
+        """Move a subscriber's ``arrived`` in either direction, and update the bytes that are in flight."""
+        if arrived >= self.next_record:
+            size = 0
+        else:
+            # The result leaves out the frames that have been dropped from ``KeptFrames``.
+            held = self._held_frames
+            size = self.held_bytes + len(held) * FRAME_OVERHEAD_BYTES
+            frames: Iterable[HeldFrame] = held
+            if not held or held[0].first > arrived:
+                size += self._kept.bytes_by_group.get(self._group, 0)
+                frames = self._kept.by_group.get(self._group, ())
+            for frame in frames:
+                if frame.first >= arrived:
+                    break
+                size -= cost_of(frame)
+        if size <= subscriber.in_flight_bytes:
+            subscriber.path.remove(subscriber.in_flight_bytes - size)
+        else:
+            subscriber.path.add_backlog(size - subscriber.in_flight_bytes)
+        subscriber.in_flight_bytes = size
+        subscriber.arrived = arrived
+
+    def _frames_from(self, position: int) -> Iterator[HeldFrame]:
+        """Iterate over the kept and the held frames from ``position`` on."""
+        held = self._held_frames
+        if held and held[0].first <= position:
+            return frames_from(held, position)
+        return chain(self._kept.frames_from(self._group, position), held)
 
     def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
         """Return the subscriber that has reported ``position``.
@@ -253,9 +424,21 @@ class TopicPublisher:
         """
         subscriber = self.subscribers.get(node_id)
         if subscriber is None:
-            position = min(position, self.next_record)
-            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
+            subscriber = self._add_subscriber(now, node_id)
+            self._move_back(subscriber, position)
         return subscriber
+
+    def _add_subscriber(self, now: float, node_id: str) -> _Subscriber:
+        """Add a subscriber that begins with the next message."""
+        end = self.next_record
+        subscriber = _Subscriber(self._paths.to(node_id), end, end, now, now + TAIL_WAIT.first_s)
+        self.subscribers[node_id] = subscriber
+        return subscriber
+
+    def _move_back(self, subscriber: _Subscriber, position: int) -> None:
+        if position < subscriber.position:
+            subscriber.position = position
+            self._set_arrived(subscriber, position)
 
     @property
     def acked(self) -> int:
@@ -267,46 +450,121 @@ class TopicPublisher:
         return acked
 
     def release(self) -> None:
-        """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
-        acked = self.acked
+        """Free the window of the frames that publishing does not wait for. Keep those that other subscribers lack."""
+        acked = needed_from = self.next_record
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.lagging or node_id in self._away:
+                needed_from = min(needed_from, subscriber.needed_from)
+            elif subscriber.position < acked:
+                acked = subscriber.position
+        kept = self._kept
+        if kept.absences and kept.absent_subscribers(self._group):
+            needed_from = 0
+        if self._group in kept.by_group:
+            kept.release(self._group, min(acked, needed_from))
         held = self._held_frames
-        acked_with_away = acked  # Unlike ``acked``, this also covers the subscribers that are away.
-        if self._away:
-            acked_with_away = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
-        while held:
-            end = held[0].first + held[0].count
-            if end > acked:
-                break
-            is_needed_by_away = end > acked_with_away
-            if is_needed_by_away and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
-                break
-            self.held_bytes -= len(held.popleft().data)
+        while held and held[0].first + held[0].count <= acked:
+            frame = held.popleft()
+            self.held_bytes -= len(frame.data)
+            if frame.first >= needed_from:
+                kept.add(frame)
 
     def drop_frames(self) -> None:
-        """Drop the held frames. A subscriber that asks for them is told that they are gone."""
+        """Drop the held and the kept frames. A subscriber that asks for them is told that they are gone."""
         self._held_frames.clear()
         self.held_bytes = 0
+        self._kept.release(self._group, self.next_record)
 
     # -- repairs -------------------------------------------------------------------------------------------------------
 
     def receive_repair_request(
-        self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
+        self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = (), expired_below: int = 0
     ) -> tuple[PublisherEffect, ...]:
-        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``."""
+        """Send a subscriber the frames from ``position`` on, as far as they are held, kept or in the ``history``.
+
+        Kept frames below the number ``expired_below`` are not sent.
+        """
         # A known subscriber *continues* if it asks for nothing that it has acknowledged before.
         is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
         subscriber = self._get_or_add_subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
+        if self._may_be_in_transit(now, subscriber, position):
+            # The subscriber asks again if the frame does not arrive.
+            return ()
         recent = self._usable_history(now, subscriber, position, history, is_continuing=is_continuing)
         # Both lists end with the newest frame, so the longer one reaches further back.
         available = self._held_frames if len(recent) <= len(self._held_frames) else recent
-        frames = tuple(held.data for held in available if held.first >= position)
         oldest = available[0].first if available else self.next_record
+
+        start = max(position, expired_below)
+        kept = next(iter(self._kept.frames_from(self._group, start)), None)
+        may_catch_up = is_continuing and not subscriber.is_skipped and position >= subscriber.skipped_below
+        if may_catch_up and kept is not None and kept.first < oldest:
+            self._withhold(now, subscriber)
+            self._set_arrived(subscriber, subscriber.position)
+            self.release()
+            return self._send_page(now, node_id, position, start)
+
+        if subscriber.is_dropping:
+            # The path is too slow for all frames, so the subscriber gets only a page of the newest.
+            available = self._first_page(subscriber, reversed(available))[::-1]
+            oldest = available[0].first if available else self.next_record
+        self._stop_withholding(subscriber)
+        frames = tuple(held.data for held in available if held.first >= position)
         if oldest > position:
             subscriber.has_skipped = True
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
+
+    def _may_be_in_transit(self, now: float, subscriber: _Subscriber, position: int) -> bool:
+        """Whether a requested frame may be in a recent page, or queued behind frames that are still arriving."""
+        if subscriber.resent_below and now < subscriber.paged_at + MAX_TRANSIT_S:
+            return True
+        is_sent = subscriber.is_dropping or (position >= subscriber.arrived and not subscriber.lagging)
+        return is_sent and now < self._wait_for_queued_frames(subscriber, position)
+
+    def next_page(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
+        """Send a subscriber that is catching up the further frames for which its position has made room."""
+        subscriber = self.subscribers[node_id]
+        if not subscriber.resent_below:
+            return ()
+        position = max(subscriber.resent_below, subscriber.position)
+        return self._send_page(now, node_id, position, position)
+
+    def _send_page(self, now: float, node_id: str, position: int, start: int) -> tuple[PublisherEffect, ...]:
+        """Resend frames from ``start`` on, to a subscriber that needs those from ``position`` on.
+
+        The page is measured from the subscriber's last POSITION, so that its handlers set the pace.
+        """
+        subscriber = self.subscribers[node_id]
+        effects: list[PublisherEffect] = []
+        oldest = next((frame.first for frame in self._frames_from(start)), self.next_record)
+        if oldest > position:
+            effects.append(NotifySubscriber(node_id, PublisherSignal.GONE, oldest))
+        subscriber.resent_below = oldest
+        page = self._first_page(subscriber, self._frames_from(subscriber.position))
+        unsent = [frame for frame in page if frame.first >= oldest]
+        if unsent:
+            effects.append(SendRepair(node_id, tuple(frame.data for frame in unsent)))
+            subscriber.resent_below = unsent[-1].first + unsent[-1].count
+            subscriber.paged_at = now
+        # New frames on the socket overtake the page, and the subscriber buffers only a few of them.
+        is_nearly_done = subscriber.in_flight_bytes <= self._window // LATE_WINDOW_DIVISOR
+        if subscriber.resent_below == self.next_record and is_nearly_done:
+            self._stop_withholding(subscriber)
+        return tuple(effects)
+
+    def _first_page(self, subscriber: _Subscriber, frames: Iterable[HeldFrame]) -> list[HeldFrame]:
+        """Return as many frames as fill this topic's share of a withheld subscriber's window, and at least one."""
+        page = []
+        room_bytes = self._window // subscriber.path.withheld_topics
+        for frame in frames:
+            page.append(frame)
+            room_bytes -= max(len(frame.data), self._window // MAX_PAGED_FRAMES)
+            if room_bytes <= 0:
+                break
+        return page
 
     def _usable_history(
         self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
@@ -327,12 +585,10 @@ class TopicPublisher:
         return history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
 
     def large_frame_at(self, position: int) -> LargeFrame | None:
-        """The held frame with this number, if it is a large one."""
-        for held in self._held_frames:
-            if held.first == position and isinstance(held.data, LargeFrame):
-                return held.data
-            if held.first >= position:
-                break
+        """The held or kept frame with this number, if it is a large one."""
+        frame = next(self._frames_from(position), None)
+        if frame is not None and frame.first == position and isinstance(frame.data, LargeFrame):
+            return frame.data
         return None
 
     # -- silent subscribers --------------------------------------------------------------------------------------------
@@ -343,8 +599,9 @@ class TopicPublisher:
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
                 continue
-            if not subscriber.lagging and now >= self._lag_deadline(subscriber):
-                subscriber.lagging = True
+            was_lagging = subscriber.lagging
+            self._check_progress(now, node_id, subscriber)
+            if subscriber.lagging and not was_lagging:
                 effects.append(SubscriberLagging(node_id))
             if now >= self._tail_due(subscriber):
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
@@ -356,13 +613,51 @@ class TopicPublisher:
             self.release()
         return tuple(effects)
 
+    def _check_progress(self, now: float, node_id: str, subscriber: _Subscriber) -> None:
+        """Mark a subscriber as lagging if it has made no progress. Skip it if its handlers are the reason."""
+        is_away = node_id in self._away
+        if is_away:
+            # What the node has reported before its outage says nothing about its handlers when it returns.
+            subscriber.full_since = None
+        if subscriber.full_since is None:
+            queued_until = self._wait_for_queued_frames(subscriber, subscriber.arrived)
+            subscriber.tail_at = max(subscriber.tail_at, queued_until)
+        elif subscriber.lagging and now >= max(subscriber.full_since + self._lag_s, self._lag_deadline(subscriber)):
+            self._skip(subscriber)
+        if not subscriber.lagging and now >= self._lag_deadline(subscriber):
+            subscriber.lagging = True
+            if not subscriber.path.reports_arrivals and not is_away:
+                self._skip(subscriber)
+
+    def _wait_for_queued_frames(self, subscriber: _Subscriber, position: int) -> float:
+        """Count it as a subscriber's progress if its path delivers frames, of any topic, that precede ``position``.
+
+        Returns the time until which the frame at ``position`` may merely be queued behind those, or ``-inf``.
+        """
+        if subscriber.is_dropping:
+            published_at = subscriber.withheld_at if position < subscriber.withheld_from else -inf
+        else:
+            published_at = next((frame.at for frame in self._frames_from(position)), -inf)
+        arrival = subscriber.path.last_arrival_before(published_at)
+        if arrival is None:
+            return -inf
+        subscriber.progress_at = max(subscriber.progress_at, arrival.reported_at)
+        delay_s = arrival.reported_at - arrival.published_at
+        return arrival.reported_at + min(2 * delay_s, MAX_TRANSIT_S)
+
+    def _skip(self, subscriber: _Subscriber) -> None:
+        """Stop keeping frames for a lagging subscriber, because it would only fall further behind with them."""
+        subscriber.is_skipped = True
+        if subscriber.resent_below:
+            self._stop_withholding(subscriber)
+
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
         lag_ends = (self._lag_deadline(s) for s in waiting if not s.lagging)
         return min((*map(self._tail_due, waiting), *lag_ends), default=None)
 
     def _lag_deadline(self, subscriber: _Subscriber) -> float:
-        lag_at = subscriber.progress_at + self._lag_s
+        lag_at = max(subscriber.progress_at, subscriber.blocks_at) + self._lag_s
         if subscriber.is_invited:
             lag_at += CONNECT_LIMIT_S
         return lag_at
@@ -377,7 +672,22 @@ class TopicPublisher:
     def keep_waiting(self, now: float, node_id: str) -> None:
         """Record progress that no position shows: a part of a large frame has arrived, or a busy node is working."""
         if (subscriber := self.subscribers.get(node_id)) is not None:
-            subscriber.progress_at = now
+            subscriber.progress_at = subscriber.path.progress_at = now
+
+    def block_for(self, now: float, node_id: str) -> None:
+        """Keep waiting for a live subscriber that has chosen that, or wait for it again after its outage."""
+        subscriber = self.subscribers[node_id]
+        # This is not progress, which would postpone the TAIL signal that reveals a lost frame.
+        subscriber.blocks_at = subscriber.path.progress_at = now
+        if not subscriber.is_withheld and not subscriber.is_skipped:
+            subscriber.lagging = False
+
+    def drop_for(self, now: float, node_id: str) -> None:
+        """Send a subscriber no frames until its path has delivered the earlier ones. It misses those in between."""
+        subscriber = self.subscribers[node_id]
+        if not subscriber.is_dropping:
+            self._skip(subscriber)
+            self._withhold(now, subscriber)
 
     def skip_slowest(self, may_skip: Collection[str]) -> list[str]:
         """Stop waiting for the subscribers that fill the window, as far as they are in ``may_skip``. Returns them."""
@@ -385,7 +695,10 @@ class TopicPublisher:
         for node_id in sorted(self.awaited(), key=lambda node_id: self.subscribers[node_id].position):
             if self.room_bytes > 0 or node_id not in may_skip:
                 break
-            self.subscribers[node_id].lagging = True
+            subscriber = self.subscribers[node_id]
+            subscriber.lagging = True
+            if subscriber.full_since is not None:
+                self._skip(subscriber)
             self.release()
             skipped.append(node_id)
         return skipped
@@ -394,9 +707,7 @@ class TopicPublisher:
 
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Add a node whose subscription is active, or active again after a reconnect."""
-        subscriber = self.subscribers.get(node_id)
-        if subscriber is None:
-            subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
+        subscriber = self.subscribers.get(node_id) or self._add_subscriber(now, node_id)
         subscriber.is_listening = True
         # An enlisted or invited node begins with the frames that were held for it, and any other with the next message.
         begins_at = subscriber.position if subscriber.is_by_pattern or subscriber.is_invited else self.next_record
@@ -411,11 +722,12 @@ class TopicPublisher:
         """
         subscriber = self.subscribers.get(node_id)
         if subscriber is None or subscriber.is_invited:
-            is_listening = node_id in self._past.listeners
-            position = self.next_record if subscriber is None else subscriber.position
-            subscriber = _Subscriber(position, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
-            self.subscribers[node_id] = subscriber
-            if not is_listening:
+            subscriber = subscriber or self._add_subscriber(now, node_id)
+            subscriber.progress_at = now
+            subscriber.is_invited = False
+            subscriber.lagging = subscriber.is_withheld
+            subscriber.is_listening = node_id in self._past.listeners
+            if not subscriber.is_listening:
                 self._are_all_listening = False
         subscriber.is_by_pattern = True
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position),)
@@ -423,7 +735,13 @@ class TopicPublisher:
     def invite(self, now: float, node_id: str) -> None:
         """Hold frames for a node that is expected to subscribe, until it does so or ``end_invitation`` is called."""
         if node_id not in self.subscribers:
-            self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s, is_invited=True)
+            self._add_subscriber(now, node_id).is_invited = True
+
+    def restore(self, now: float, node_id: str, position: int) -> None:
+        """Add a node that has returned after its session had ended. It lags until it reports progress."""
+        subscriber = self.subscribers.get(node_id) or self._add_subscriber(now, node_id)
+        self._move_back(subscriber, position)
+        subscriber.lagging = subscriber.position < self.next_record
 
     def end_invitation(self, node_id: str) -> None:
         if node_id in self.subscribers and self.subscribers[node_id].is_invited:
@@ -435,22 +753,31 @@ class TopicPublisher:
         """Move a late subscriber back, so that it also gets the messages that were published since the time ``since``.
 
         ``first`` is the number of the earliest such message. ``frames`` are those that the history still has, up to the
-        newest, and they are held again.
+        newest. They are held again, unless the topic has kept frames.
 
         Returns (number of the first message, number of the oldest that can still be sent). Those in between are lost.
         """
-        held = {frame.first: frame for frame in (*frames, *self._held_frames)}
-        self._held_frames = deque(held[number] for number in sorted(held))
-        self.held_bytes = sum(len(frame.data) for frame in self._held_frames)
-        oldest = next((frame.first for frame in self._held_frames if frame.at >= since), self.next_record)
+        if self._group not in self._kept.by_group:
+            held = {frame.first: frame for frame in (*frames, *self._held_frames)}
+            self._held_frames = deque(held[number] for number in sorted(held))
+            self.held_bytes = sum(len(frame.data) for frame in self._held_frames)
+        starts = (
+            self._kept.first_since(self._group, since),
+            next((frame.first for frame in self._held_frames if frame.at >= since), None),
+            frames[0].first if frames else None,
+        )
+        oldest = min((start for start in starts if start is not None), default=self.next_record)
         subscriber = self.subscribers[node_id]
-        subscriber.position = min(subscriber.position, oldest)
+        self._move_back(subscriber, oldest)
         subscriber.progress_at = now
-        subscriber.lagging = False
+        self._resume(subscriber)
         return min(first, oldest), oldest
 
     def remove(self, node_id: str) -> None:
-        if self.subscribers.pop(node_id, None) is not None:
+        subscriber = self.subscribers.pop(node_id, None)
+        if subscriber is not None:
+            self._set_arrived(subscriber, self.next_record)
+            self._stop_withholding(subscriber)
             self.release()
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -494,6 +821,11 @@ class TopicPublisher:
             for node_id, subscriber in self.subscribers.items()
             if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
         ]
+
+
+def _is_reached(subscriber: _Subscriber, data: bytes | LargeFrame) -> bool:
+    """Whether a new frame is sent to a lagging subscriber, which gets only those of the publish socket."""
+    return subscriber.is_listening and not subscriber.is_withheld and not isinstance(data, LargeFrame)
 
 
 # -- the subscriber: one topic of one incarnation of one publisher -----------------------------------------------------
@@ -572,12 +904,14 @@ class TopicSubscriber(Generic[T]):
     """
 
     __slots__ = (
+        "_arrived",
         "_buffered",
         "_buffered_bytes",
         "_overflowed_below",
         "_repair_at",
         "_repair_wait_s",
         "_report_at",
+        "_reported_arrival",
         "_requested_below",
         "_unreported_bytes",
         "_used_reserve_bytes",
@@ -613,6 +947,9 @@ class TopicSubscriber(Generic[T]):
         # Reports: the timer runs while the publisher is owed the position.
         self._report_at: float | None = None  # The position is reported at this time.
         self._unreported_bytes = 0
+        # While the position is withheld, the node reports how far frames have arrived, even if it has dropped them.
+        self._arrived = 0
+        self._reported_arrival = 0
         # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
         self.is_report_due = False
 
@@ -623,6 +960,7 @@ class TopicSubscriber(Generic[T]):
         if self.take_next(now, first, count, size):
             return [Deliver(frame)]
         self.known_end = max(self.known_end, first + count)
+        self._arrived = max(self._arrived, first + count)
         if self._is_overloaded:
             self._overflowed_below = self.known_end
             self._update_repair_timer(now)
@@ -746,6 +1084,7 @@ class TopicSubscriber(Generic[T]):
     def receive_position(self, now: float, position: int) -> None:
         """Process the publisher's own position, as from a TAIL signal: everything below it has been published."""
         self.known_end = max(self.known_end, position)
+        self._reported_arrival = 0
         if self.expected is not None:
             self._update_repair_timer(now)
             self._report_at = now
@@ -813,6 +1152,16 @@ class TopicSubscriber(Generic[T]):
         self._report_at = None
         self._unreported_bytes = 0
         return self.expected
+
+    def take_arrival(self) -> int:
+        """Return how far frames have arrived, if that must be reported in place of the position, or else 0."""
+        if self.expected is None or not self.is_full:
+            return 0
+        arrived = max(self._arrived, self.expected)
+        if arrived == self._reported_arrival:
+            return 0
+        self._reported_arrival = arrived
+        return arrived
 
     def next_deadline(self) -> float | None:
         repair_at = None if self._is_overloaded else self._repair_at

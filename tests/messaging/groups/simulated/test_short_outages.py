@@ -8,8 +8,8 @@ from tests.support.directed import directed
 from zmesh import AgentMessage
 
 
-async def listening(mesh):
-    a = await mesh.node("a")
+async def listening(mesh, **settings):
+    a = await mesh.node("a", **settings)
     b = await mesh.node("b")
     got = []
     listener = await b.agent(2, handler=lambda message: got.append(int(message.payload[-4:])))
@@ -49,7 +49,7 @@ async def test_two_outages_lose_nothing_and_leave_no_delay(mesh, is_broadcast):
 
 @directed
 async def test_the_log_blames_the_outage_for_what_has_left_the_history(mesh, caplog):
-    a, sender, got = await listening(mesh)
+    a, sender, got = await listening(mesh, window_bytes=65536)
     await send_through_outage(mesh, a, lambda payload: sender.publish("readings", bytes(100_000) + payload))
     assert 0 < mesh.nodes[1].statistics.lost_topic_gap == 100 - len(got)
     assert got[-20:] == list(range(80, 100))

@@ -11,7 +11,7 @@ import zmesh
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.directed import directed
 from tests.support.meshes import simulated
-from zmesh.messaging.groups.backpressure.topic_admission import BATCH_TOPICS
+from zmesh.messaging.groups.backpressure.topic_admission import TOPICS_PER_ITERATION
 from zmesh.messaging.groups.publisher import SPARE_TOPICS, Publisher
 
 
@@ -34,21 +34,19 @@ def start_publishing(agent, devices, payload=b""):
 
 
 @directed
-async def test_new_topics_wait_for_a_stalled_subscriber_for_one_second_per_batch(mesh):
+async def test_new_topics_do_not_wait_for_a_stalled_subscriber(mesh):
     source, agent, received = await publisher_and_subscriber(mesh)
     mesh.host("target").pause_for(1.5)
     tasks = await source.call(start_publishing, agent, 1000)
-    await asyncio.sleep(0.9)
-    assert sum(task.done() for task in tasks) == 256
-    await asyncio.sleep(0.2)
-    assert sum(task.done() for task in tasks) == 512
-    await mesh.until(lambda: len(received) == 1000, 0.8)
+    await asyncio.sleep(0.1)
+    assert all(task.done() for task in tasks)
+    await mesh.until(lambda: len(received) == 1000, 1.8)
 
 
 @directed
 async def test_waiting_publications_keep_their_order_although_some_are_cancelled(mesh):
     source, agent, received = await publisher_and_subscriber(mesh)
-    devices = BATCH_TOPICS + 1
+    devices = 8 * TOPICS_PER_ITERATION + 1
 
     async def publish():
         rounds = [start_publishing(agent, devices, payload) for payload in (b"1", b"2", b"3")]
@@ -63,18 +61,23 @@ async def test_waiting_publications_keep_their_order_although_some_are_cancelled
 @directed
 async def test_node_sends_its_waiting_publications_before_it_leaves(mesh):
     source, agent, received = await publisher_and_subscriber(mesh)
-    await source.call(start_publishing, agent, 3 * BATCH_TOPICS)
+    await source.call(start_publishing, agent, 24 * TOPICS_PER_ITERATION)
     await source.leave()
-    assert len(received) == 3 * BATCH_TOPICS
+    assert len(received) == 24 * TOPICS_PER_ITERATION
 
 
 @directed
 async def test_publications_that_still_wait_fail_when_their_node_closes(mesh):
     source, agent, _ = await publisher_and_subscriber(mesh)
     mesh.pause("target")
-    tasks = await source.call(start_publishing, agent, BATCH_TOPICS + 1)
-    await source.call(groups_at(source.network).close, zmesh.NotJoined("the node has left"))
-    results = await source.call(asyncio.gather, *tasks, return_exceptions=True)
+
+    async def publish_and_close():
+        tasks = start_publishing(agent, 8 * TOPICS_PER_ITERATION)
+        await asyncio.sleep(0)
+        groups_at(source.network).close(zmesh.NotJoined("the node has left"))
+        return await asyncio.gather(*tasks, return_exceptions=True)
+
+    results = await source.call(publish_and_close)
     assert isinstance(results[-1], zmesh.NotJoined)
 
 

@@ -3,13 +3,14 @@
 - ``choices``: tells publishers what subscribers have chosen with ``overflow=``.
 - ``dropping``: delivers the messages for which nobody waits, and drops those that do not fit.
 - ``position_requests``: how a waiting publisher gets prompt acknowledgements.
+- ``shared_windows``: makes all topics wait while too much is in flight to a subscribing node.
 - ``slow_consumers``: keeps one stalled agent from blocking a group.
 - ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.
 - ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.
 - ``wait_warnings``: names a subscriber that holds publishers back for long.
 - ``busy_notices``: reports the progress of handlers that block the event loop.
 - ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
-- ``linger``: how long a leaving node waits for subscribers that are cut off.
+- ``linger``: how long a leaving node waits for subscribers that are cut off, or behind a slow path.
 - ``wait_queries``: asks other nodes whether their agents are part of a deadlock.
 - ``topic_admission``: limits how many topics a publisher has, and how fast it creates them.
 """

@@ -1,4 +1,4 @@
-"""``Linger``: lets a leaving node wait for subscribers that are briefly unreachable."""
+"""``Linger``: lets a leaving node wait for subscribers that are briefly unreachable, or behind a slow path."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from zmesh.messaging.groups.publisher import Publisher
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.paths import SubscriberPath
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -26,7 +27,7 @@ class Linger:
 
     A node that is shutting down waits while an unreachable peer has not acknowledged the events published to it. The
     wait ends at most ``MAX_OUTAGE_S`` after the outage was noticed. The node does not wait for a peer that has left, or
-    whose process is known to have ended.
+    whose process is known to have ended. It also waits for as long as its events keep arriving at a reachable peer.
     """
 
     def __init__(self, plane: DataPlane, publisher: Publisher, queues: Queues, away: Collection[str]) -> None:
@@ -34,6 +35,7 @@ class Linger:
         self._runtime = plane.runtime
         self._links = plane.links
         self._publisher = publisher
+        self._paths = publisher.paths
         self._queues = queues
         self._away = away
         # Maps each peer that has had an outage to the end of the wait for it. An entry stays when the peer returns,
@@ -41,6 +43,8 @@ class Linger:
         self._wait_until: dict[str, float] = {}
         # All waits of one shutdown end at this time, however often a peer comes and goes.
         self._deadline = inf
+        # This grows while the last events make progress. Any thread may read it.
+        self.polls = 0
 
     def begin_outage(self, node_id: str) -> None:
         self._wait_until[node_id] = self._runtime.clock() + MAX_OUTAGE_S
@@ -54,22 +58,65 @@ class Linger:
         while clock() < self._deadline and any(map(self._is_awaited, self._unconfirmed())):  # noqa: ASYNC110  # See above.
             await asyncio.sleep(POLL_S)
 
+    async def wait_while_sending(self, queued: int) -> None:
+        """Wait until the events have arrived, or have stopped making progress. This does not wait for handlers.
+
+        ``queued`` is how many events of queue groups were unconfirmed when this node began to send its last events.
+        """
+        clock = self._runtime.clock
+        began_at = clock()
+        queues_stalled_at = -inf
+        while True:
+            queued_before = queued
+            queued = self._queues.unconfirmed().total()
+            if queued < queued_before:
+                queues_stalled_at = clock() + self._paths.lag_s
+            are_queues_moving = queued and clock() < queues_stalled_at
+            if not are_queues_moving and not any(map(self._is_moving, self._paths.by_node.values())):
+                break
+            self.polls += 1
+            await asyncio.sleep(POLL_S)
+        # An outage that begins late gets its full time.
+        self._deadline += clock() - began_at
+
+    def _is_moving(self, path: SubscriberPath) -> bool:
+        """Whether frames are arriving on a path, and its node's handlers are not what delays their reports."""
+        recently = self._runtime.clock() - self._paths.lag_s
+        return self._is_behind(path.node_id) and path.arrived_at > recently and path.busy_at <= recently
+
     def report_losses(self) -> None:
-        """Warn of the events that peers lack because of an outage. Queue groups and links count their own losses."""
-        lost = {node_id: count for node_id, count in self._unconfirmed().items() if self._is_cut_off(node_id)}
-        for node_id, count in lost.items():
+        """Warn of the events that peers may lack. Queue groups and links count their own losses."""
+        reasons = {}
+        for node_id, count in self._unconfirmed().items():
+            if self._is_cut_off(node_id):
+                reasons[node_id] = f"while node {node_id} was unreachable"
+            elif self._is_behind(node_id):
+                reasons[node_id] = f"before node {node_id} had received them"
+            else:
+                continue
             logger.warning(
-                "up to %d published events are lost, because this node has left the mesh while node %s was "
-                "unreachable: publish with durable=True to keep them",
+                "up to %d published events are lost, because this node has left the mesh %s: publish with "
+                "durable=True to keep them",
                 count,
-                node_id,
+                reasons[node_id],
             )
-        detail = "this node left the mesh while the subscriber was unreachable"
         for node_id, prefix, numbers in self._publisher.unconfirmed():
-            if node_id in lost:
+            if node_id in reasons:
+                detail = f"this node left the mesh {reasons[node_id]}"
                 self._runtime.losses.record(
-                    LossCause.PEER_LOST, prefix, numbers.start, len(numbers), detail=detail, to_node=node_id
+                    LossCause.PEER_LOST,
+                    prefix,
+                    numbers.start,
+                    len(numbers),
+                    detail=detail,
+                    to_node=node_id,
+                    warns=False,
                 )
+
+    def _is_behind(self, node_id: str) -> bool:
+        """Whether frames are still in flight to a live peer. For an older one, they may only wait for its handlers."""
+        path = self._paths.by_node.get(node_id)
+        return path is not None and path.in_flight_bytes > 0 and path.reports_arrivals and node_id not in self._away
 
     def _unconfirmed(self) -> Counter[str]:
         """Count, for each peer, the published events that it has not acknowledged."""

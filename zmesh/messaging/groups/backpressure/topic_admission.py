@@ -9,54 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from itertools import islice
-from math import inf
 from typing import Final
 
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.groups.publisher import Publisher
 from zmesh.messaging.runtime import NodeRuntime
 
-# A batch has at most this many new topics. A subscriber can set up that many well within 0.2 s, after which the
-# publisher would send *reminders*, which tell a silent subscriber a topic's latest position.
-BATCH_TOPICS: Final = 256
 # Creating a topic and sending its first frame takes about 0.3 ms, so other tasks get a turn after this many topics.
 TOPICS_PER_ITERATION: Final = 32
-# A batch ends after this long even without acknowledgements, so that a stalled subscriber cannot block new topics.
-BATCH_TIMEOUT_S: Final = 1.0
 # A publisher that has reached its limit tries to evict unused topics at this interval, and gives up after the timeout.
 ROOM_INTERVAL_S: Final = 0.1
 ROOM_TIMEOUT_S: Final = 2.0
 
 
-class _TopicBatch:
-    """New topics whose first messages are awaited together."""
-
-    def __init__(self, ends_at: float) -> None:
-        self.ends_at = ends_at
-        # This maps each admitted group to the number of its first message.
-        self.first_numbers: dict[str, int] = {}
-        # Publications wait once this many groups are admitted. ``raise_limit`` moves it towards ``BATCH_TOPICS``.
-        self.limit = TOPICS_PER_ITERATION
-
-    def raise_limit(self) -> int:
-        """Make room for the topics of one more loop iteration, and return how many those are."""
-        size = len(self.first_numbers)
-        self.limit = min(BATCH_TOPICS, size + TOPICS_PER_ITERATION)
-        return self.limit - size
-
-
 class TopicAdmission:
     """Applies backpressure to publications that need a new topic.
 
-    Each topic has its own flow control window, so no window slows down a program that publishes once to each of many
-    topics. Every unacknowledged topic causes reminders and retransmissions, which would slow the subscribers further.
-    Topics are therefore created in batches, and each batch waits until the previous one is acknowledged.
-
-    One task waits and evicts on behalf of all publications, and admits them in the order of their arrival. For example,
-    of 300 new topics, 32 are created at once. The task admits 32 more per loop iteration, until the batch has 256. The
-    last 44 wait until those are acknowledged, or the batch times out.
+    Publications wait while the publisher evicts idle topics, and let other tasks run after every few new topics. One
+    task does that on behalf of all publications, and admits them in the order of their arrival. For example, of 100
+    new topics, 32 are created at once, and the task admits 32 more per loop iteration.
     """
 
     def __init__(self, runtime: NodeRuntime, publisher: Publisher, max_topics: int, spare_topics: int = 0) -> None:
@@ -71,7 +43,8 @@ class TopicAdmission:
         self._publisher = publisher
         self._max_topics = max_topics
         self._spare_topics = spare_topics
-        self._batch = _TopicBatch(ends_at=-inf)
+        # This many topics have been created in the current iteration of the event loop.
+        self._created = 0
         self._waiting: OrderedDict[str, list[asyncio.Future[None]]] = OrderedDict()
         # These publications are waiting, or were admitted and have yet to run. No later one may overtake them.
         self._suspended_calls = 0
@@ -90,9 +63,7 @@ class TopicAdmission:
 
         Raises ``UsageError`` if the publisher has too many topics.
         """
-        if self._runtime.clock() >= self._batch.ends_at:
-            self._begin_batch()
-        must_yield = len(self._batch.first_numbers) >= self._batch.limit
+        must_yield = self._created >= TOPICS_PER_ITERATION
         # A *crowded* publisher has so many topics that it should evict the idle ones, even below the limit.
         must_evict = self._free_slots <= 0 or self._publisher.is_crowded
         if self._suspended_calls or must_yield or must_evict:
@@ -105,7 +76,12 @@ class TopicAdmission:
                 await admitted
             finally:
                 self._suspended_calls -= 1
-        self._batch.first_numbers.setdefault(group, self._publisher.next_number(group))
+        if not self._created:
+            self._runtime.loop.call_soon(self._end_iteration)
+        self._created += 1
+
+    def _end_iteration(self) -> None:
+        self._created = 0
 
     def close(self, error: NetworkError) -> None:
         """Raise ``error`` in the publications that are waiting."""
@@ -118,15 +94,12 @@ class TopicAdmission:
             while self._waiting:
                 # Unsent messages can neither be acknowledged, nor can their topics be evicted.
                 self._publisher.flush()
-                if len(self._batch.first_numbers) >= BATCH_TOPICS:
-                    await self._finish_batch()
                 # Only the groups that are waiting now fail if no room is found. Later ones get an attempt of their own,
                 # with the full timeout.
                 group_count = len(self._waiting)
                 await self._make_room()
                 if self._free_slots > 0:
-                    room_in_batch = self._batch.raise_limit()
-                    self._wake_oldest(min(self._free_slots, room_in_batch))
+                    self._wake_oldest(min(self._free_slots, TOPICS_PER_ITERATION))
                 else:
                     reason = (
                         f"a node can publish to at most {self._max_topics} groups that have subscribers or retained "
@@ -148,19 +121,6 @@ class TopicAdmission:
                     admitted.set_result(None)
                 else:
                     admitted.set_exception(type(error)(*error.args))
-
-    def _begin_batch(self) -> None:
-        self._batch = _TopicBatch(ends_at=self._runtime.clock() + BATCH_TIMEOUT_S)
-
-    async def _finish_batch(self) -> None:
-        """Wait until the first message of each new topic is acknowledged, or the batch times out. Begin the next."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._batch.ends_at - self._runtime.clock()):
-                for group, first in list(self._batch.first_numbers.items()):
-                    topic = self._publisher.published.get(group)
-                    if topic is not None and topic.is_sent(first):
-                        await topic.acknowledged(first)
-        self._begin_batch()
 
     async def _make_room(self) -> None:
         """Evict idle topics if there are too many. If no slot becomes free, keep trying for ``ROOM_TIMEOUT_S``."""

@@ -15,6 +15,7 @@ returns.
 - ``invitations``: the publisher's side, which invites nodes and lets them catch up.
 - ``connections``: the subscriber's side, which decides to which publishers this node connects.
 - ``catch_up``: asks a publisher for the messages since a subscription began.
+- ``absences``: keeps a node's subscriptions and frames through an outage that has ended its session.
 - ``new_queues``: lets a node's first member of a queue group wait until the publishers know it.
 - ``announcement``: how a publisher finds its subscribers in a small mesh, and among nodes older than version 0.7.
 """

@@ -16,11 +16,13 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from zmesh.base.backoff import Backoff
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.wildcards import matches
-from zmesh.messaging.groups.local_members import group_of
+from zmesh.messaging.groups.local_members import CONFLATED, GROUP, group_of, topic_of
 from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.peer_subscription import PeerSubscription
 from zmesh.messaging.groups.subscriber import Subscriptions
@@ -35,6 +37,19 @@ EXCHANGE_TIMEOUT: Final = Backoff(2.0, 30.0)
 SLOW_READING_S: Final = 0.002
 # A node remembers when it disconnected from this many publishers, which is one per member of the largest mesh.
 MAX_DISCONNECTED: Final = 16_384
+# It remembers its positions in this many of their topics, in all.
+MAX_POSITIONS: Final = 100_000
+
+
+class _Interruption(Struct):
+    """Where this node's subscriptions to a publisher stood when it gave up that publisher."""
+
+    at: float
+    # The next expected message number in each topic.
+    positions: dict[bytes, int]
+    # If no position is missing, the publisher can be asked for everything since the subscriptions began. Otherwise they
+    # start again no earlier than ``at``, so that no message is delivered twice.
+    has_all_positions: bool
 
 
 class CatchUp:
@@ -57,9 +72,8 @@ class CatchUp:
         self._replies: PendingReplies[CatchUpReply, None] = PendingReplies(runtime.loop)
         # These peers need an exchange, or a further one after the current one.
         self._due: dict[PeerSubscription, None] = {}
-        # This maps (node id, incarnation) to the time at which this node gave up that publisher. If the publisher
-        # returns, subscriptions start no earlier, so that no message is delivered twice.
-        self._disconnected_at: BoundedTable[tuple[str, int], float] = BoundedTable(MAX_DISCONNECTED)
+        # The keys are (node id, incarnation) of publishers that may return.
+        self._interruptions: BoundedTable[tuple[str, int], _Interruption] = BoundedTable(MAX_DISCONNECTED)
         unicast.register(CatchUpReply, self._receive_reply)
 
     def start(self, peer: PeerSubscription, *, is_new: bool = False) -> None:
@@ -74,8 +88,31 @@ class CatchUp:
 
     def disconnected(self, peer: PeerSubscription, *, may_return: bool) -> None:
         self._due.pop(peer, None)
-        if may_return:
-            self._disconnected_at.put((peer.node_id, peer.incarnation), self._runtime.clock())
+        if not may_return:
+            return
+        interruption = _Interruption(self._runtime.clock(), {}, has_all_positions=not peer.idle_scan.has_evicted)
+        earlier = self._interruptions.get((peer.node_id, peer.incarnation))
+        if earlier is not None and peer.catching_up is not None:
+            # The subscriptions have not resumed since the earlier interruption.
+            interruption.positions = earlier.positions
+            interruption.has_all_positions = interruption.has_all_positions and earlier.has_all_positions
+        for topic, feed in peer.feeds.items():
+            if topic[0] == GROUP and feed.subscriber.expected is not None:
+                interruption.positions[topic] = feed.subscriber.expected
+        self._interruptions.put((peer.node_id, peer.incarnation), interruption, as_newest=True)
+        self._forget_oldest_positions()
+
+    def _forget_oldest_positions(self) -> None:
+        excess = sum(len(interruption.positions) for interruption in self._interruptions.values()) - MAX_POSITIONS
+        for interruption in self._interruptions.values():
+            if excess <= 0:
+                return
+            excess -= len(interruption.positions)
+            interruption.positions = {}
+            interruption.has_all_positions = False
+
+    def _interruption_of(self, peer: PeerSubscription) -> _Interruption:
+        return self._interruptions.get((peer.node_id, peer.incarnation)) or _Interruption(-inf, {}, False)
 
     async def _run(self, peer: PeerSubscription, is_new: bool) -> None:
         timeout_s = EXCHANGE_TIMEOUT.first_s
@@ -105,14 +142,15 @@ class CatchUp:
         entries: list[tuple[bytes, int]] = []
         if has_observers or self._late_subscriptions(peer):
             ahead_s = await self._read_clock(peer)
-            earliest = self._disconnected_at.get((peer.node_id, peer.incarnation), -inf)
+            interruption = self._interruption_of(peer)
             # List the subscriptions again, because they may have changed while the clock was read. The oldest goes
             # first, because the first start that arrives for a group counts.
             for topic, joined_at in self._late_subscriptions(peer):
-                start_s = max(joined_at, earliest) + ahead_s
-                entries.append((topic, int(start_s * 1e6)))
+                is_exact = interruption.has_all_positions and topic[0] != CONFLATED
+                start_s = joined_at if is_exact else max(joined_at, interruption.at)
+                entries.append((topic, int((start_s + ahead_s) * 1e6)))
             if has_observers:
-                self._observers.catch_up(peer.node_id, earliest, ahead_s)
+                self._observers.catch_up(peer.node_id, interruption.at, ahead_s)
 
         # A request holds a limited number of entries. The last request ends the catch-up, so it is sent even if empty.
         parts = [entries[at : at + MAX_CATCH_UP_ENTRIES] for at in range(0, len(entries), MAX_CATCH_UP_ENTRIES)]
@@ -144,11 +182,13 @@ class CatchUp:
         peer = self._subscriptions.peers.get(node_id)
         if peer is None or peer.incarnation != reply.incarnation:
             return
-        disconnected_at = self._disconnected_at.get((node_id, peer.incarnation), -inf)
+        interruption = self._interruption_of(peer)
         # These subscriptions already existed when this node last disconnected from the publisher. They resume after the
         # last message that they received.
-        interrupted = [group_of(topic) or "" for topic, at in self.joined_at.items() if at <= disconnected_at]
+        interrupted = [group_of(topic) or "" for topic, at in self.joined_at.items() if at <= interruption.at]
         for start in reply.starts:
-            is_resumed = any(matches(pattern, start.group) for pattern in interrupted)
-            self._subscriptions.start_at(peer, start, is_resumed=is_resumed)
+            first = start.first
+            if any(matches(pattern, start.group) for pattern in interrupted):
+                first = interruption.positions.get(topic_of(start.group), first)
+            self._subscriptions.start_at(peer, start, first)
         self._replies.resolve(node_id, reply.request_id, reply)

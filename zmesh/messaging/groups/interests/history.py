@@ -22,14 +22,13 @@ from typing import Final
 from zmesh.base.process.timers import TICK_S
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.interests.listing import ListedGroups
-from zmesh.messaging.protocol.topics import HeldFrame
+from zmesh.messaging.protocol.kept_frames import FRAME_OVERHEAD_BYTES, HeldFrame
 from zmesh.messaging.runtime import NodeRuntime
 
-# The history has two segments. The older one is dropped when the newer one reaches this size or this age.
+# The history has two segments. The older one is dropped when the newer one reaches this size or this age. With
+# ``FRAME_OVERHEAD_BYTES``, a segment has at most 4,000 frames.
 SEGMENT_BYTES: Final = 2 * 1024 * 1024
 SEGMENT_S: Final = 30.0
-# Each frame counts as this many extra bytes, which limits a segment to 4,000 frames.
-FRAME_OVERHEAD_BYTES: Final = 512
 # No frame may be dropped until a new entry in the ``publications`` of this node's record has reached all members.
 # Meanwhile, a segment may grow to this size. Beyond this size, publishing waits.
 MAX_SEGMENT_BYTES: Final = 16 * 1024 * 1024

@@ -1,0 +1,99 @@
+"""``AbsentSubscribers``: continues the subscriptions of a node across an outage that has ended its session.
+
+A publisher forgets a node that has been unreachable for the resume window. If the node's process may still be running,
+an ``Absence`` takes the place of its subscriptions, and keeps the frames that it lacks (``protocol/kept_frames.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+
+from zmesh.base.process.timers import TimerGroup
+from zmesh.base.records import NodeRecord
+from zmesh.base.wildcards import matches, overlaps
+from zmesh.messaging.groups.local_members import topic_of
+from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
+from zmesh.messaging.protocol.kept_frames import MAX_ABSENCE_S, Absence
+from zmesh.messaging.protocol.loss_log import LossCause
+
+
+class AbsentSubscribers:
+    """Turns a node's subscriptions into an absence, and back into subscriptions when the same process returns."""
+
+    def __init__(
+        self, parts: TopicParts, topics: Mapping[bytes, PublishedTopic], open_topic: Callable[[str], PublishedTopic]
+    ) -> None:
+        """``topics`` is a live view of the publisher's topics, and ``open_topic`` recreates one that was evicted."""
+        self._parts = parts
+        self._runtime = parts.runtime
+        self._kept = parts.kept
+        self._topics = topics
+        self._open_topic = open_topic
+
+    def begin(self, node_id: str, incarnation: int) -> None:
+        """Keep the frames of a node's subscriptions from now on. Call this before the publisher forgets those."""
+        absence = Absence(incarnation, self._runtime.clock(), self._parts.patterns.of(node_id), {}, missing=0)
+        for topic in self._topics.values():
+            subscriber = topic.machine.subscribers.get(node_id)
+            if subscriber is not None and topic.origin.group is not None:
+                absence.positions[topic.origin.group] = subscriber.position
+                absence.missing += topic.machine.next_record - subscriber.arrived
+        if absence.subscriptions and node_id not in self._kept.absences:
+            self._kept.begin_absence(node_id, absence)
+            # Nothing limits the socket's queue for a node that is no subscriber.
+            self._parts.publish_socket.cut(node_id)
+            self._runtime.timers.wake(TimerGroup.TOPICS)
+
+    def restore(self, record: NodeRecord, may_subscribe: Callable[[str], bool]) -> list[str]:
+        """End a node's absence, and add it to its former topics. Returns the patterns that it still wants."""
+        absence = self._kept.end_absence(record.node_id)
+
+        def is_wanted(name: str) -> bool:
+            is_listed = any(overlaps(listed, name) for listed in record.subscriptions)
+            return record.incarnation == absence.incarnation and is_listed and may_subscribe(name)
+
+        patterns = list(filter(is_wanted, absence.patterns))
+        positions = {group: position for group, position in absence.positions.items() if is_wanted(group)}
+        for group in self._kept.by_group:
+            is_new = group not in absence.positions and any(matches(pattern, group) for pattern in patterns)
+            first = self._kept.first_since(group, absence.began_at) if is_new else None
+            if first is not None:
+                positions[group] = first
+
+        for group, position in positions.items():
+            topic = self._open_topic(group)
+            topic.machine.restore(self._runtime.clock(), record.node_id, position)
+            if any(matches(pattern, group) for pattern in patterns):
+                topic.enlist(record.node_id)
+            topic.check_soon()
+        self._release_frames()
+        return patterns
+
+    def tick(self, now: float) -> float:
+        """Give up the nodes that have been absent for too long. Returns when to call this again."""
+        for node_id, absence in list(self._kept.absences.items()):
+            if now < absence.began_at + MAX_ABSENCE_S:
+                return absence.began_at + MAX_ABSENCE_S
+            self._give_up(node_id, f"node {node_id} has been unreachable for an hour")
+            self._release_frames()
+        return inf
+
+    def close(self) -> None:
+        for node_id in list(self._kept.absences):
+            self._give_up(node_id, f"this node has left the mesh while node {node_id} was unreachable")
+
+    def _give_up(self, node_id: str, reason: str) -> None:
+        absence = self._kept.end_absence(node_id)
+        if absence.missing:
+            detail = f"published events have not reached their subscriber, because {reason}"
+            self._runtime.losses.record(LossCause.PEER_LOST, "", 0, absence.missing, detail=detail, to_node=node_id)
+
+    def _release_frames(self) -> None:
+        """Drop the kept frames that only an ended absence has needed."""
+        for group in list(self._kept.by_group):
+            topic = self._topics.get(topic_of(group or None))
+            if topic is not None:
+                topic.machine.release()
+            elif not self._kept.absent_subscribers(group):
+                self._kept.release(group, self._kept.by_group[group][-1].first + 1)
