@@ -317,6 +317,17 @@ async def test_blocking_follows_changes_of_the_policy(mesh):
     await mesh.until(lambda: len(neighbour.got) == 200, 15)
 
 
+@directed
+async def test_a_publisher_that_has_missed_the_choice_is_told_again(mesh):
+    a, b = await nodes(mesh, "ab")
+    await Reader(hangs=True).as_agent(b, overflow=Overflow.BLOCK)
+    await Reader().as_function(a)
+    await a.call(choices_at(a).forget_peer, "b")
+    writer = Writer(a)
+    await asyncio.sleep(15)
+    assert writer.sent < MAX_KEPT_ROWS
+
+
 # -- DROP_OLDEST and DROP_NEWEST ---------------------------------------------------------------------------------------
 
 
@@ -473,11 +484,10 @@ async def test_a_gap_is_reported_before_the_next_event_of_a_publisher_that_waits
 
 @directed
 async def test_a_first_event_does_not_wait_for_subscribers_to_connect_and_still_reaches_them(mesh):
-    a, b, _ = await nodes(mesh, "abf")
+    # In a mesh of more than eight nodes, subscribers connect to a publisher only once it has begun.
+    *_, b, a = await nodes(mesh, "cdefghiba")
     reader = await Reader().as_function(b)
     with mesh.paused("f"):
-        await a.start()
-        await a.call(a.network.wait_for_news)
         writer = Writer(a, 1, pause_s=0, wait=False)
         await writer.done
         await a.leave()
@@ -485,14 +495,17 @@ async def test_a_first_event_does_not_wait_for_subscribers_to_connect_and_still_
     assert reader.got == [0]
 
 
-@pytest.mark.parametrize("places", ["abb", "aaa"])
+@pytest.mark.parametrize("size", [10, 20_000])
 @directed
-async def test_a_hung_queue_group_costs_another_one_nothing(mesh, places):
-    a, b, c = await nodes(mesh, places, window_bytes=4 * 1024 * 1024)
-    await Reader(hangs=True).as_function(b, queue="hung")
-    fast = await Reader().as_function(c, queue="fast")
-    await Writer(a, 5000, size=10, pause_s=0, wait=False).done
-    await mesh.until(lambda: len(fast.got) == 5000, 5)
+async def test_hung_queue_groups_cost_another_one_nothing(mesh, size):
+    a, b = await nodes(mesh, "ab", window_bytes=4 * 1024 * 1024)
+    # Together, these groups hold more unhandled events than a publisher that waits would allow.
+    for number in range(5):
+        await Reader(hangs=True).as_function(b, queue=f"hung-{number}")
+    await Writer(a, 900, size=10, pause_s=0, wait=False).done
+    fast = await Reader().as_function(b, queue="fast")
+    await Writer(a, 20, size=size, wait=False).done
+    await mesh.until(lambda: fast.got == list(range(20)), 1)
 
 
 @directed

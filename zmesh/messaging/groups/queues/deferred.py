@@ -126,7 +126,7 @@ class DeferredMessages:
             return True
         # A large message may have to wait even if its member has room now.
         is_small = len(message.envelope) <= INLINE_BYTES
-        may_send_now = is_small and self._sender.slots.has_free
+        may_send_now = is_small and self._sender.slots.admits(message)
         if may_send_now and self._sender.member_with_room(message, excluding=()) is not None:
             return False
         # An agent does not receive its own messages, so there is nothing to defer if it is the only member.
@@ -338,7 +338,7 @@ class DeferredMessages:
     async def _send_oldest(self, deferred: DeferredQueue) -> None:
         """Send the first message. It stays if its members are unreachable."""
         slots = self._sender.slots
-        if not slots.has_free and not deferred.is_cyclic:
+        if not slots.admits(deferred.messages[0]) and not deferred.is_cyclic:
             await slots.wait_and_take()
             # An outage may have changed the messages meanwhile.
             if not deferred.messages or deferred.messages[0].copies:

@@ -144,7 +144,7 @@ class Queues:
 
         # A handler whose agent has joined any queue group takes a slot even beyond the limit. Waiting could deadlock,
         # because the messages in that agent's own mailbox may occupy all slots.
-        if self.sender.slots.has_free or guard is not None:
+        if self.sender.slots.admits(message) or guard is not None:
             self.sender.slots.take()
         else:
             await self.sender.slots.wait_and_take()

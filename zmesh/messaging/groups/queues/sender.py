@@ -189,9 +189,12 @@ class QueueSlots:
         self._limit: float = MAX_UNHANDLED
         self._waiting: deque[asyncio.Future[None]] = deque()
 
-    @property
-    def has_free(self) -> bool:
-        return self.taken < self._limit
+    def admits(self, message: QueuedMessage) -> bool:
+        """Whether a message may take a slot now.
+
+        With ``wait=False``, only its members' room limits it, so that stalled queue groups cost others no message.
+        """
+        return self.taken < self._limit or message.options.is_droppable
 
     def take(self) -> None:
         """Take a slot, even beyond the limit. ``QueueSender.end`` frees it."""
