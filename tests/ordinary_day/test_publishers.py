@@ -13,15 +13,13 @@ from contextlib import ExitStack
 import pytest
 import zmq
 
+from tests.ordinary_day.cameras import PICTURES, pictures_after_a_pause
 from tests.ordinary_day.exiting_publishers import COUNT, PUBLISHERS, RATE, SUBNETS, SUBSCRIBERS, TIMEOUT_S
 from tests.patterns.peers import ROOT, endpoint_of, on_event_loop
 from tests.patterns.table import ANYWHERE, staged
 from tests.patterns.test_slow_links import lay_slow_link
 
 CAMERAS = 2
-PICTURES = 8  # Each camera publishes this many during the pause.
-PICTURE_BYTES = 1920 * 1080 * 3
-PAUSE_S = 1.0
 
 
 def test_a_publisher_that_exits_on_a_slow_link_delivers_as_much_or_warns(namespaces, tmp_path):
@@ -45,39 +43,6 @@ def test_a_publisher_that_exits_on_a_slow_link_delivers_as_much_or_warns(namespa
             assert (counts[name], log) == (counts["bare"], ""), name
         else:
             assert counts[name] == counts["bare"] or "options={zmq.LINGER:" in log, name
-
-
-async def pictures_after_a_pause(cameras, receive):
-    """Return the pictures that ``receive`` yields for a burst of each camera, as pairs of their two numbers."""
-
-    async def read_until_all_say(word):
-        async def repeat():
-            while True:
-                for number, camera in enumerate(cameras):
-                    await camera.send_multipart([word, bytes([number])])
-                await asyncio.sleep(0.05)
-
-        repeating = asyncio.create_task(repeat())
-        heard = set()
-        found = []
-        while len(heard) < len(cameras):
-            topic, numbers, *_ = await receive()
-            if topic == word:
-                heard.add(numbers)
-            elif topic == b"picture":
-                found.append(tuple(numbers))
-        repeating.cancel()
-        await asyncio.wait([repeating])
-        return found
-
-    await read_until_all_say(b"ready")
-    picture = bytes(PICTURE_BYTES)
-    for index in range(PICTURES):
-        for number, camera in enumerate(cameras):
-            await camera.send_multipart([b"picture", bytes([number, index]), picture], copy=False)
-    await asyncio.sleep(PAUSE_S)
-    # This sort is stable, so it keeps the order of each camera's pictures.
-    return sorted(await read_until_all_say(b"end"), key=lambda numbers: numbers[0])
 
 
 def new_cameras(stage):
