@@ -7,17 +7,23 @@ out, as in ZeroMQ's Lazy Pirate pattern.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import os
 import threading
+import weakref
 from collections import OrderedDict
+from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, Self
 
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
+from zmesh.patterns.machine.asynchronous import AsyncDriver
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle
@@ -99,15 +105,10 @@ class SharedClient(Generic[Value]):
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        self._client: AsyncSharedClient[Value] = AsyncSharedClient(
-            endpoint,
-            timeout_s=timeout_s,
-            tries=tries,
-            codec=codec,
-            max_frame_bytes=max_frame_bytes,
-            options=options,
-            context=context,
-        )
+        self._machine = SharedClientMachine(timeout_s=timeout_s, tries=tries)
+        self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
+        config = client_socket(endpoint, self._codec, max_frame_bytes, options)
+        self._driver = AsyncDriver(self._machine, {SERVER: config}, context, type(self).__name__)
         self._is_closed = False
         # There is one lock per process id, because a forked child may inherit a lock that is held.
         self._locks: dict[int, threading.Lock] = {}
@@ -139,16 +140,19 @@ class SharedClient(Generic[Value]):
         Raises:
             UsageError: The client is closed.
         """
-        with self._lock():
-            if not self._is_closed and self._process_id != os.getpid():
+        process_id = os.getpid()
+        with self._lock(process_id):
+            if not self._is_closed and self._process_id != process_id:
                 self._start()
             if self._is_closed or not self._thread.is_alive():
                 raise UsageError("this client is closed: create a new one")
-            return asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
+            request = _SubmittedRequest(self._loop, self._driver, self._codec)
+            self._loop.call_soon_threadsafe(request.start, self._machine, frames)
+            return request.future
 
     def close(self) -> None:
         """Close the connection. Calls that wait for an answer raise ``UsageError``."""
-        with self._lock():
+        with self._lock(os.getpid()):
             if not self._is_closed and self._thread.is_alive():
                 self._loop.call_soon_threadsafe(self._end.set)
             self._is_closed = True
@@ -160,9 +164,9 @@ class SharedClient(Generic[Value]):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _lock(self) -> threading.Lock:
+    def _lock(self, process_id: int) -> threading.Lock:
         """Return this process's lock, which keeps ``submit`` and ``close`` from running at the same time."""
-        return self._locks.setdefault(os.getpid(), threading.Lock())
+        return self._locks.setdefault(process_id, threading.Lock())
 
     def _start(self) -> None:
         """Start the thread, and wait until it has opened the socket. A forked child calls this again."""
@@ -179,13 +183,80 @@ class SharedClient(Generic[Value]):
 
     async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
         try:
-            async with self._client:
+            await self._driver.open()
+            try:
                 opened.set_result(asyncio.get_running_loop())
                 await self._end.wait()
+            finally:
+                await self._driver.close()
         except Exception as error:
             if opened.done():
                 raise
             opened.set_exception(error)
+
+
+class _SubmittedRequest(Generic[Value]):
+    """Passes the outcome of one request from the client's thread to the user's future.
+
+    An asyncio task would do the same, but needs three more iterations of the event loop for each request.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, driver: AsyncDriver[list[bytes]], codec: FrameCodec[Value]
+    ) -> None:
+        self.future: Future[Value] = Future()
+        self._loop = loop
+        self._driver = driver
+        self._codec = codec
+        # The validators of the user's type see the context variables of the thread that submitted the request.
+        self._context = contextvars.copy_context()
+        self._is_done = False
+
+    def start(self, machine: SharedClientMachine, frames: Sequence[Any]) -> None:
+        try:
+            call_id = self._driver.start_call(self, machine.request, self._codec.encode(frames))
+        except Exception as error:  # noqa: BLE001  # The future raises it.
+            self.set_exception(error)
+        else:
+            # The future keeps its callbacks, and a cycle would keep the reply in memory until the next collection.
+            self.future.add_done_callback(partial(_cancel_soon, self._loop, weakref.ref(self), call_id))
+
+    def cancel(self, call_id: int) -> None:
+        self._finish()
+        self._driver.cancel_call(call_id)
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def set_result(self, frames: list[bytes]) -> None:
+        try:
+            value = self._context.run(self._codec.decode, frames)
+        except Exception as error:  # noqa: BLE001  # The future raises it.
+            self.set_exception(error)
+        else:
+            if self._finish():
+                self.future.set_result(value)
+
+    def set_exception(self, error: BaseException) -> None:
+        if self._finish():
+            self.future.set_exception(error)
+
+    def _finish(self) -> bool:
+        """Mark the request as done. Returns whether its future still needs an outcome."""
+        if self._is_done:
+            return False
+        self._is_done = True
+        return self.future.set_running_or_notify_cancel()
+
+
+def _cancel_soon(
+    loop: asyncio.AbstractEventLoop, reference: weakref.ref[_SubmittedRequest[Any]], call_id: int, future: Future[Any]
+) -> None:
+    """Cancel a request on the client's thread, if the user has cancelled its future."""
+    request = reference()
+    if request is not None and future.cancelled():
+        with suppress(RuntimeError):  # The client has been closed meanwhile.
+            loop.call_soon_threadsafe(request.cancel, call_id)
 
 
 class SharedClientMachine(PatternMachine[list[bytes]]):

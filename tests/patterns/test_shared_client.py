@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 
 import pytest
 import zmq
 
-from tests.patterns.peers import endpoint_of, free_endpoint, raw_socket
-from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
+from tests.patterns.peers import PATIENCE_MS, endpoint_of, free_endpoint, raw_socket
+from zmesh.errors import ConfigurationError, PeerError, RequestTimeout, UsageError
 from zmesh.patterns import SharedClient
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.protocol import DeliverItem, ReopenSocket, ReportError, SendMessage
@@ -90,6 +90,33 @@ def test_closing_ends_the_calls_that_wait() -> None:
         client.close()
         with pytest.raises(UsageError, match="closed"):
             client.request(b"x")
+
+
+def test_a_cancelled_future_ends_its_request() -> None:
+    with (
+        raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server,
+        SharedClient(endpoint_of(server), timeout_s=1000.0) as client,
+    ):
+        for is_sent in (True, False):
+            cancelled = client.submit(b"cancelled")
+            request = server.recv_multipart() if is_sent else None
+            assert cancelled.cancel()
+            assert wait([cancelled], PATIENCE_MS / 1000).done
+            server.send_multipart(request or server.recv_multipart())
+            with answering(server, 1):
+                assert client.request(b"next") == [b"NEXT"]
+
+
+def test_a_reply_that_cannot_be_decoded_fails_only_its_request() -> None:
+    with (
+        raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server,
+        SharedClient(endpoint_of(server), timeout_s=1000.0, codec="json") as client,
+        answering(server, 2),
+    ):
+        valid = client.submit("word")
+        invalid = client.submit(True)
+        assert isinstance(invalid.exception(), PeerError)
+        assert valid.result() == "WORD"
 
 
 def test_errors_reach_the_thread_that_made_them() -> None:
