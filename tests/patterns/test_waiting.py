@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
 from functools import partial
 from typing import Any
@@ -177,16 +177,37 @@ def test_stopping_and_closing_wake_all_sleepers(scene: Scene, ending: str, sleep
     waits = [scene.waiting_for(lambda: False) for _ in range(sleepers)]
     scene.driver.act(lambda now: [])
     getattr(scene.driver, ending)()
-    assert [wait.result(PATIENCE_S) for wait in waits] == [False] * sleepers
+    assert [waiting.result(PATIENCE_S) for waiting in waits] == [False] * sleepers
 
 
 def test_idle_sleeper_rarely_wakes_up(scene: Scene) -> None:
     checks: list[None] = []
     began = time.monotonic()
-    wait = scene.waiting_for(lambda: checks.append(None) or False, began + 0.3)
-    scene.driver.act(lambda now: [])
-    assert not wait.result(PATIENCE_S)
+    waiting = scene.waiting_for(lambda: checks.append(None) or False)
+    scene.driver.act(lambda now: [ReopenSocket("in")])  # This wakes the sleeper once.
+    assert not wait([waiting], 0.3).done
     assert len(checks) < 10 + 20 * (time.monotonic() - began)
+
+
+@pytest.fixture
+def endless_rapid_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.patterns.machine.blocking.RAPID_WAIT_S", NEVER_S)
+    monkeypatch.setattr("zmesh.patterns.machine.blocking.RAPID_WAIT_MS", int(PATIENCE_S * 2000))
+
+
+@pytest.mark.usefixtures("endless_rapid_waits")
+def test_rapid_exchange_delays_other_threads_only_once(scene: Scene) -> None:
+    received = scene.asleep(scene.driver.next)
+    scene.peer.send(b"x")
+    received.result(PATIENCE_S)
+
+    is_waiting = threading.Event()
+    scene.threads.submit(scene.driver.wait_until, lambda: is_waiting.set() or False, math.inf)
+    assert is_waiting.wait(PATIENCE_S)
+    first = scene.threads.submit(scene.driver.act, lambda now: [])
+    while not wait([first], 0.01).done:
+        scene.peer.send(b"x")
+    scene.asleep(scene.driver.act, lambda now: []).result(PATIENCE_S)
 
 
 def test_process_without_free_descriptors_still_waits(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,7 +325,10 @@ from gevent import monkey
 monkey.patch_all()
 import gevent, gevent.select, zmq
 from zmesh.patterns import *
+from zmesh.patterns.machine import blocking
 
+# Any wait in libzmq now freezes the program.
+blocking.RAPID_WAIT_S, blocking.RAPID_WAIT_MS = 10.0, 1_000_000
 AT = "tcp://127.0.0.1:*"
 with Hub(AT) as hub, HubPeer(hub.endpoint(), "peer") as peer:
     receivers = [gevent.spawn(peer.receive) for _ in range(3)]
