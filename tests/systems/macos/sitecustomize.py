@@ -36,6 +36,7 @@ def take_names_away():
     for module, beginnings in MISSING.items():
         for name in [name for name in vars(module) if name.startswith(tuple(beginnings.split()))]:
             delattr(module, name)
+    socket.__all__ = [name for name in socket.__all__ if hasattr(socket, name)]  # gevent copies these
     selectors = sys.modules["selectors"]
     selectors.DefaultSelector = selectors.PollSelector
     sysconfig.get_config_vars()  # it finds its data by the platform's name
