@@ -150,6 +150,16 @@ async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publis
     assert all(numbers == sorted(set(numbers)) for numbers in subscriber.got.values())
 
 
+@directed
+async def test_stalled_handler_continues_with_recent_events(mesh):
+    source, subscriber = await source_and_subscriber(mesh, window_bytes=8 * WINDOW, seconds=20)
+    await source.publish(150, 100_000, pause_s=0.05)
+    subscriber.seconds = 0
+    await mesh.until(lambda: subscriber.count + subscriber.missed == 150, 30)
+    assert subscriber.count < 60
+    assert subscriber.got["rows.0"][-1] == 149
+
+
 @pytest.mark.parametrize("topics", [1, 30])
 @pytest.mark.parametrize("chooser", ["publisher", "subscriber"])
 @directed
