@@ -13,7 +13,7 @@ from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, cut_all, ends, on_asyncio, spin_loop, time_reading, until
 from zmesh.transport.connections import RETRY, UNIX_FALLBACK_S
-from zmesh.transport.unix_sockets import MAX_WAITING
+from zmesh.transport.unix_sockets import MAX_WAITING_BYTES
 from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S
 
 both_ways = pytest.mark.parametrize("way", ["unix", "tcp"])
@@ -196,7 +196,9 @@ async def test_a_subscriber_that_does_not_read_misses_whole_frames_and_nobody_wa
     async with ends(tmp_path, "b", "a") as (b, a):
         publisher = Publisher(b)
         _, heard = await publisher.subscriber(a, b"news\0")
-        sent = [b"news\0" + number.to_bytes(4) + bytes(number % 3 * 20_000) for number in range(3 * MAX_WAITING)]
+        sent = [
+            b"news\0" + number.to_bytes(4) + bytes(number % 3 * 20_000) for number in range(MAX_WAITING_BYTES // 12_000)
+        ]
         for data in sent:
             publisher.publish(data)
         await until(lambda: len(heard) > 300, "some have come")
@@ -204,6 +206,17 @@ async def test_a_subscriber_that_does_not_read_misses_whole_frames_and_nobody_wa
         count = heard.index(b"news\0end")
         assert count < len(sent)
         assert heard[:count] == sent[:count]
+
+
+@in_loop
+async def test_a_burst_of_small_frames_waits_for_a_local_subscriber(tmp_path):
+    async with ends(tmp_path, "b", "a") as (b, a):
+        publisher = Publisher(b)
+        _, heard = await publisher.subscriber(a, b"news\0")
+        sent = [b"news\0" + number.to_bytes(4) for number in range(10_000)]
+        for data in sent:
+            publisher.publish(data)
+        await until(lambda: heard == sent, "all have come")
 
 
 def mappings():

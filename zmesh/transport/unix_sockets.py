@@ -98,8 +98,10 @@ UNSUBSCRIBE: Final = 5
 # The first packet to a subscriber, which carries the descriptor of the shared memory.
 MEMORY: Final = 6
 
-# A subscriber misses new messages while more than this many packets wait for it.
-MAX_WAITING: Final = 1024
+# A subscriber misses new messages while more than this many bytes wait for it. That is more than the window that all
+# topics share by default. Each packet counts ``PACKET_OVERHEAD_BYTES`` more than its size.
+MAX_WAITING_BYTES: Final = 48 * 1024 * 1024
+PACKET_OVERHEAD_BYTES: Final = 128
 
 
 def abstract_name(curve_public: bytes) -> str:
@@ -286,6 +288,7 @@ class PacketWriter:
         self._memory: SharedMemoryWriter | None = None
         # The packets for which the socket had no room.
         self._waiting: deque[bytes | memoryview] = deque()
+        self.waiting_bytes = 0
 
     @property
     def waiting(self) -> int:
@@ -325,11 +328,13 @@ class PacketWriter:
         """Send or queue one packet. Returns False if sending has failed."""
         if self._waiting:
             self._waiting.append(packet)
+            self.waiting_bytes += len(packet) + PACKET_OVERHEAD_BYTES
             return True
         try:
             self._socket_send(packet)
         except BlockingIOError:
             self._waiting.append(packet)
+            self.waiting_bytes = len(packet) + PACKET_OVERHEAD_BYTES
             self._loop.add_writer(self._connection.fileno(), self._send_waiting)
         except OSError:
             self.give_up()
@@ -354,7 +359,7 @@ class PacketWriter:
         try:
             while waiting:
                 self._socket_send(waiting[0])
-                waiting.popleft()
+                self.waiting_bytes -= len(waiting.popleft()) + PACKET_OVERHEAD_BYTES
         except BlockingIOError:
             return
         except OSError:
@@ -616,7 +621,7 @@ class _IncomingUnix(IncomingConnection):
         if self._writer is None:
             self._writer = PacketWriter(self._loop, self._connection, self.end)
             self._writer.share_memory()
-        if self._writer.waiting <= MAX_WAITING:
+        if self._writer.waiting_bytes <= MAX_WAITING_BYTES:
             self._writer.send((data,))
 
 

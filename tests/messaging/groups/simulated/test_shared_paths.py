@@ -108,11 +108,12 @@ async def test_concurrent_publishers_take_turns_in_the_shared_window(mesh):
     subscriber.count = 0
     with slow_link(mesh, 1_000_000):
         await source.node.call(source.agent.publish, "rows.0", b"0" * SHARED_WINDOW)
-        floods = [source.node.call(source.agent.publish, f"rows.{topic}", b"0" * 100_000) for topic in range(40)]
-        while not all(flood.done() for flood in floods):
+        await asyncio.sleep(0.01)
+        floods = [source.node.call(source.agent.publish, f"rows.{topic}", b"0" * 60_000) for topic in range(1, 40)]
+        while subscriber.count < 40:
             in_flight = sum(flood.done() for flood in floods) + 1 - subscriber.count
-            assert in_flight * 100_000 <= 2 * SHARED_WINDOW
-            await asyncio.sleep(0.05)
+            assert in_flight * 60_000 <= SHARED_WINDOW + 2 * WINDOW
+            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("slow_topics", [1, 12, 25])

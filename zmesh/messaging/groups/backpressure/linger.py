@@ -43,7 +43,7 @@ class Linger:
         self._wait_until: dict[str, float] = {}
         # All waits of one shutdown end at this time, however often a peer comes and goes.
         self._deadline = inf
-        # This grows while the last events make progress. Any thread may read it.
+        # This grows while the node sends its last events, which shows other threads that its event loop runs.
         self.polls = 0
 
     def begin_outage(self, node_id: str) -> None:

@@ -12,7 +12,7 @@ from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.runtime import NodeRuntime
 
 
-class WaitingTopic(Protocol):
+class QueuedTopic(Protocol):
     """The part of ``PublishedTopic`` that ``SharedWindows`` uses."""
 
     @property
@@ -29,9 +29,9 @@ class SharedWindows:
         self._runtime = runtime
         self._paths = paths
         # The topics that wait for each node's path, in the order in which they began to wait.
-        self.waiting: dict[str, OrderedDict[WaitingTopic, None]] = {}
+        self.waiting: dict[str, OrderedDict[QueuedTopic, None]] = {}
 
-    def must_wait(self, topic: WaitingTopic, full_paths: Sequence[str]) -> bool:
+    def must_wait(self, topic: QueuedTopic, full_paths: Sequence[str]) -> bool:
         """Return whether there are nodes whose full paths a topic needs. If so, update the topic when it has room."""
         if full_paths:
             self.waiting.setdefault(full_paths[0], OrderedDict())[topic] = None
