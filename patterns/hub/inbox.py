@@ -17,9 +17,9 @@ class FairInbox:
 
     One thread at a time may append, while any threads pop. ``popleft`` raises ``IndexError`` if no entry is waiting.
 
-    Each peer with unread entries has a queue. Taking turns needs a lock, which would cost a flood from one peer a
-    quarter more CPU time (perf/patterns.py). So the last remaining queue is kept even when it is empty, and is used
-    without the lock until another peer has an entry. A caller may save the call of ``append`` in the same way.
+    Each peer with unread entries has a queue. A lock for every entry would cost a flood a quarter more CPU time. The
+    operations of a deque are atomic, so only adding and removing a queue take the lock. The last remaining queue is
+    kept even when it is empty, and a caller may append to it directly while its peer is ``only_name``.
     """
 
     popleft: Callable[[], InboxEntry]
@@ -40,17 +40,19 @@ class FairInbox:
             return any(self._queues.values())
 
     def append(self, name: str, entry: InboxEntry) -> None:
-        if name == self.only_name:
-            self.only_queue.append(entry)
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = deque()
+        queue.append(entry)
+        # Only an empty queue is removed. So if an earlier entry is still there, the queue still has its turn.
+        if len(queue) > 1:
             return
         with self._lock:
-            queue = self._queues.get(name)
-            if queue is None:
+            if name not in self._queues:
                 self.only_name = None
                 self.popleft = self._pop_in_turn
                 self._turns.append(name)
-                queue = self._queues[name] = deque()
-            queue.append(entry)
+                self._queues[name] = queue
 
     def take_all(self) -> list[InboxEntry]:
         entries: list[InboxEntry] = []
@@ -61,17 +63,22 @@ class FairInbox:
         return entries
 
     def _pop_in_turn(self) -> InboxEntry:
-        with self._lock:
-            turns = self._turns
-            while len(turns) > 1:
-                queue = self._queues.get(turns[0])
-                if queue:
-                    turns.rotate(-1)
+        while True:
+            queue = self._queues.get(self._turns[0])
+            if queue:
+                self._turns.rotate(-1)
+                try:
                     return queue.popleft()
-                self._queues.pop(turns[0], None)
-                turns.popleft()
-            self._use_only_queue()
-            return self.only_queue.popleft()
+                except IndexError:  # Another thread has taken the last entry.
+                    continue
+            with self._lock:
+                name = self._turns[0]
+                if len(self._turns) > 1 and not self._queues.get(name):
+                    self._queues.pop(name, None)
+                    self._turns.remove(name)
+                if len(self._turns) == 1:
+                    self._use_only_queue()
+                    return self.only_queue.popleft()
 
     def _use_only_queue(self) -> None:
         (name,) = self._turns
