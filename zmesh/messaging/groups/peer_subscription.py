@@ -48,7 +48,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.replay import ReplayMachine, ReplayPage, RetainedMessage
-from zmesh.messaging.protocol.topics import TopicSubscriber
+from zmesh.messaging.protocol.topic_subscriber import TopicSubscriber
 from zmesh.messaging.received import from_origin
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act

@@ -53,13 +53,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import SHARED_ACK_S, SMALL_FRAME_BYTES
 from zmesh.messaging.protocol.topic_codec import ArrivalReport, LargeRepair, TopicStart
-from zmesh.messaging.protocol.topics import (
-    PROMPT_POSITIONS_S,
-    Deliver,
-    Lost,
-    Overtaken,
-    SubscriberEffect,
-)
+from zmesh.messaging.protocol.topic_subscriber import PROMPT_POSITIONS_S, Deliver, Lost, Overtaken, SubscriberEffect
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress

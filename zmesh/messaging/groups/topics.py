@@ -730,7 +730,9 @@ class PublishedTopic(SendQueue):
             cause = f"{clean(subscriber)} holds back a faster subscriber: {REMEDIES}"
         reason = f"publishing continues without waiting for it, because {cause}"
         name = "broadcasts" if group is None else repr(group)
-        logger.warning("node %s is falling behind on %s; %s", node_id, name, reason)
+        # A node that stalls does so on all its topics, so only the first one is logged.
+        if node_id not in self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER):
+            logger.warning("node %s is falling behind on %s; %s", node_id, name, reason)
         reason = f"the node cannot keep up with this publisher; {reason}"
         self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=node_id, reason=reason)
 

@@ -31,7 +31,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup, RetainedPage, enc
 from zmesh.messaging.protocol.kept_frames import LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
-from zmesh.messaging.protocol.topics import ROOM_WINDOWS
+from zmesh.messaging.protocol.topic_subscriber import ROOM_WINDOWS
 from zmesh.messaging.runtime import NodeRuntime
 
 NORMAL: Final = int(MessagePriority.NORMAL)

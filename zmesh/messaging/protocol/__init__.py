@@ -13,7 +13,7 @@ in the simulator. docs/spec/ specifies the formats.
 - ``backpressure``: priority queues, and backpressure for a single full mailbox.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.
 - ``loss_log``: a bounded log of lost messages.
-- ``topics``: reliable publish/subscribe.
+- ``topics``, ``topic_subscriber``: the two sides of reliable publish/subscribe.
 - ``paths``: the window and the measure of progress that all topics share towards one subscribing node.
 - ``kept_frames``: the frames that a publisher keeps for subscribers in an outage.
 - ``replay``: retained messages, and their replay to agents that join late.

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.messaging.protocol.topics import GAP_WAIT_S
+from zmesh.messaging.protocol.topic_subscriber import GAP_WAIT_S
 
 # A path that has delivered nothing for this long counts as empty.
 DRAINED_S: Final = 0.2

@@ -133,7 +133,7 @@ async def test_slow_handlers_delay_no_other_topic_of_their_node(mesh, slow_topic
 
 @pytest.mark.parametrize(("topics", "size"), [(1, 20_000), (100, 20_000), (400, 5000)])
 @directed
-async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publisher_once(mesh, topics, size):
+async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publisher_once(mesh, topics, size, caplog):
     source, subscriber = await source_and_subscriber(mesh)
     await source.publish(topics, 10, topics=topics)
     await asyncio.sleep(1)
@@ -146,6 +146,7 @@ async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publis
         await source.publish(count, size, topics=topics, pause_s=0.0001)
         assert mesh.now - began < 6
         assert path.withheld_topics == topics
+        assert caplog.text.count("is falling behind") <= 1
     await mesh.until(lambda: subscriber.count + subscriber.missed == count, 30)
     assert KEPT // (size + 2 * OVERHEAD) <= subscriber.count <= (KEPT + max(KEPT, HISTORY) + SHARED_WINDOW) // size
     assert all(numbers == sorted(set(numbers)) for numbers in subscriber.got.values())

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from zmesh.messaging.protocol.kept_frames import HeldFrame
 from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     MAX_HELD_FRAMES,
-    HeldFrame,
     NotifySubscriber,
     PublisherSignal,
     SendRepair,

@@ -7,14 +7,8 @@ import re
 import pytest
 
 from tests.subjects.broadcast import BroadcastSubject, Published, PublisherProcess, SubscriberProcess
-from zmesh.messaging.protocol.topics import (
-    Lost,
-    NotifySubscriber,
-    PublisherEffect,
-    SubscriberEffect,
-    TopicPublisher,
-    TopicSubscriber,
-)
+from zmesh.messaging.protocol.topic_subscriber import Lost, SubscriberEffect, TopicSubscriber
+from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect, TopicPublisher
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import draw_scenario, run_trial
 

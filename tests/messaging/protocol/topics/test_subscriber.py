@@ -6,7 +6,13 @@ from itertools import pairwise
 
 import pytest
 
-from zmesh.messaging.protocol.topics import MAX_BUFFERED_FRAMES, Deliver, Lost, ReportPosition, TopicSubscriber
+from zmesh.messaging.protocol.topic_subscriber import (
+    MAX_BUFFERED_FRAMES,
+    Deliver,
+    Lost,
+    ReportPosition,
+    TopicSubscriber,
+)
 
 WINDOW = 1600
 SIXTEENTH = WINDOW // 16

@@ -16,7 +16,7 @@ from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topics import URGENT_BYTES
+from zmesh.messaging.protocol.topic_subscriber import URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
 # An agent's buffer has the size of this many flow control windows, on any number of topics.

@@ -7,7 +7,8 @@ from math import inf
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.session import SHARED_ACK_S
-from zmesh.messaging.protocol.topics import PROMPT_POSITIONS_S, TopicPublisher
+from zmesh.messaging.protocol.topic_subscriber import PROMPT_POSITIONS_S
+from zmesh.messaging.protocol.topics import TopicPublisher
 from zmesh.messaging.runtime import NodeRuntime
 
 

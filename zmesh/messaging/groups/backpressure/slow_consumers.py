@@ -33,7 +33,8 @@ from zmesh.base.wildcards import covers
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
+from zmesh.messaging.protocol.topic_subscriber import ROOM_WINDOWS, URGENT_BYTES
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S
 from zmesh.messaging.runtime import NodeRuntime
 
 # One agent may stall a publisher for this long. After a stall of ``LAG_LIMIT_S``, the publisher would stop waiting for
