@@ -85,7 +85,7 @@ ADVICE: Final[dict[str, str]] = {
     LossCause.DAMAGED: "the stored message is corrupt: check the disk",
     LossCause.TOPIC_GAP: (
         "the subscriber was too slow, was disconnected for too long, or was denied access to the group by the policy. "
-        "If it needs every event, give it a queue= of its own, and publish with durable=True"
+        "If it needs every event, give it overflow=Overflow.BLOCK, or a queue= of its own and durable events"
     ),
     LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or disconnected for too long",
     LossCause.SUPERSEDED: (

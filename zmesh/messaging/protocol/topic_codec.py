@@ -253,7 +253,7 @@ class WaitQuery(Struct, array_like=True, frozen=True, gc=False, tag=17):
     agent_id: _AgentId
 
 
-class WaitReport(Struct, array_like=True, frozen=True, omit_defaults=True, tag=18):
+class WaitReport(Struct, array_like=True, frozen=True, tag=18):
     """Answers a ``WaitQuery`` with the agents that those handlers wait for. The list is empty if any can continue."""
 
     agent_id: _AgentId

@@ -116,8 +116,11 @@ async def test_a_cycle_finishes_although_one_stage_holds_all_slots(mesh):
             await network.topic("pages", bytes).publish(bytes(900 * KIB))
 
     async def parse(page):
-        for _ in range(0 if page else 6000):
+        for number in range(0 if page else 6000):
             await network.topic("urls", bytes).publish(b"")
+            # A mailbox is reported as full only when the event loop runs.
+            if number % 100 == 0:
+                await asyncio.sleep(0.001)
 
     for _ in range(5):
         await as_subscriber(network, "urls", fetch)

@@ -26,13 +26,12 @@ from zmesh.messaging.groups.queues.sender import NOT_SENT_AT_EXIT, STALL_CHECK_S
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, CycleSender
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.protocol.kept_frames import FRAME_OVERHEAD_BYTES, KEPT_WINDOWS
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
 from zmesh.registry.registry import Registry
 
-KEPT_WINDOWS: Final = 32
-FRAME_OVERHEAD_BYTES: Final = 512
 # A node that has returned is asked about this many messages at once.
 MAX_QUESTIONS: Final = 64
 

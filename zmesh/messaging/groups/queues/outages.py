@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from msgspec import Struct
 
@@ -17,17 +16,16 @@ from zmesh.messaging.groups.queues.sender import REDELIVERED_AFTER, QueuedMessag
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageReport
+from zmesh.messaging.protocol.kept_frames import MAX_ABSENCE_S
 from zmesh.registry.agent_index import MAX_CACHED_GROUPS
 from zmesh.registry.registry import Registry
-
-MAX_ABSENCE_S: Final = 3600.0
 
 
 class AbsentNode(Struct):
     """A node that was declared dead, but may only be cut off."""
 
     incarnation: int
-    queues: frozenset[tuple[str, str]]
+    queues: list[tuple[str, str]]
     expires_at: float
 
 
@@ -58,7 +56,8 @@ class Outages:
         if known is not None and not (is_absent and known.incarnation == incarnation):
             self._forget(node_id)
         if is_absent and node_id not in self.absent:
-            queues = frozenset(queue for agent in self._registry.agents_of(node_id).values() for queue in agent.queues)
+            agents = self._registry.agents_of(node_id).values()
+            queues = list(dict.fromkeys(queue for agent in agents for queue in agent.queues))
             if queues:
                 self._expire()
                 self.absent[node_id] = AbsentNode(incarnation, queues, self._clock() + self._absence_s)
