@@ -17,8 +17,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from zmesh.messaging.protocol.topic_subscriber import Deliver as DeliverInOrder
 from zmesh.messaging.protocol.topic_subscriber import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
-from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
 from zmesh.patterns.gap_detection.messages import (
     HEADER,
     HEARTBEAT,
