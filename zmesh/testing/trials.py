@@ -83,6 +83,7 @@ SUBJECTS: Final = {
     "broadcast": "tests.subjects.broadcast:BroadcastSubject",
     "broadcast-patterns": "tests.subjects.broadcast:PatternSubject",
     "subscriptions": "tests.subjects.subscriptions:SubscriptionsSubject",
+    "topics": "tests.subjects.topics:TopicsSubject",
     "durable": "tests.subjects.durable:DurableSubject",
     "plumtree": "tests.subjects.plumtree:PlumtreeSubject",
     "replication": "tests.subjects.replication:ReplicationSubject",

@@ -1,0 +1,41 @@
+"""The first seeds of the subject ``topics``. ``make soak SUBJECTS=topics`` runs 1,000."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.subjects.topic_checkers import KEPT_WINDOWS
+from tests.subjects.topic_plans import DEFAULT_WINDOW_BYTES, Style, Trouble, draw_plan
+from tests.subjects.topics import TopicsSubject
+from zmesh import Overflow
+from zmesh.testing import World, assert_holds
+
+SEEDS_PER_TEST = 20
+
+
+@pytest.mark.parametrize("first", [0, 20, 40, 60])
+def test_topics_keep_their_promises_at_any_size_rate_and_fault(first: int) -> None:
+    for seed in range(first, first + SEEDS_PER_TEST):
+        assert_holds(TopicsSubject, seed)
+
+
+def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
+    plans = [draw_plan(World(seed).random("plan")) for seed in range(1000)]
+    assert min(plan.size for plan in plans) <= 11
+    assert max(plan.size for plan in plans) == 1_000_000
+    assert min(plan.topics for plan in plans) == 1
+    assert max(plan.topics for plan in plans) > 900
+    for trouble in Trouble:
+        durations_s = [fault.for_s for plan in plans for fault in plan.faults if fault.trouble is trouble]
+        assert min(durations_s) < 0.1
+        assert max(durations_s) > 240
+    beyond_limits = [plan for plan in plans if plan.count * plan.size > KEPT_WINDOWS * plan.window_bytes]
+    assert len(beyond_limits) > 100
+    assert any(plan.window_bytes == DEFAULT_WINDOW_BYTES for plan in beyond_limits)
+    kinds = {
+        (each.style, each.node in plan.publishers, each.queue, each.newest, each.overflow, plan.wait)
+        for plan in plans
+        for each in plan.subscribers
+    }
+    # A subscriber has no option, a queue, ``newest``, or any ``Overflow`` but ``FAIL``.
+    assert len(kinds) >= 0.95 * len(Style) * 2 * (3 + len(Overflow) - 1) * 2
