@@ -13,8 +13,9 @@ Rounds and requests use the ``UnicastChannel``, which sends over the link to one
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -182,7 +183,9 @@ class ConflationBuffer:
         "priority",
         "to_refresh",
         "topic",
+        "unconfirmed",
         "waiting",
+        "was_suspended",
     )
 
     def __init__(self, node_id: str, topic: bytes, priority: int) -> None:
@@ -193,6 +196,10 @@ class ConflationBuffer:
         # id, and the buffer skips that agent's messages.
         self.excluded_sender: int | None = None
         self.waiting = LatestMessages()
+        # These messages were sent since the last regular request, so they may not have arrived.
+        self.unconfirmed: dict[Subject, LatestMessage] = {}
+        # The buffer has outlasted a session, so it needs no messages from the history.
+        self.was_suspended = False
         # The two kinds of request are independent. A refresh is answered first, and leaves a regular request open.
         self.is_round_requested = True
         self.to_refresh: list[Subject] = []
@@ -202,13 +209,6 @@ class ConflationBuffer:
 
 # A subscription is its buffers, indexed by priority.
 BuffersByPriority = list[ConflationBuffer]
-
-
-class _AbandonedPeer(NamedTuple):
-    """A peer that has been unreachable for too long, although it may still be running."""
-
-    incarnation: int
-    unsent: list[tuple[ConflationBuffer, LatestMessage]]
 
 
 class ConflatingPublisher:
@@ -233,7 +233,8 @@ class ConflatingPublisher:
         self._matching: BoundedCache[str, list[BuffersByPriority]] = BoundedCache(MAX_SUBJECTS)
         # These buffers send a round in the next iteration of the event loop.
         self._due: dict[ConflationBuffer, None] = {}
-        self.abandoned: dict[str, _AbandonedPeer] = {}
+        # These subscriptions have lost their session, and send nothing. Each value is the subscriber's incarnation.
+        self._suspended: dict[tuple[str, bytes], int] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._resume_after_reset)
@@ -252,6 +253,7 @@ class ConflatingPublisher:
             ]
             self._index.add(group_of(topic) or "", (node_id, topic))
             self._matching.clear()
+        self._suspended.pop((node_id, topic), None)
         for buffer in self.buffers[node_id, topic]:
             buffer.is_round_requested = True
             buffer.excluded_sender = excluded_sender
@@ -260,6 +262,7 @@ class ConflatingPublisher:
 
     def unsubscribe(self, node_id: str, topic: bytes, cause: LossCause | None = None, detail: str = "") -> None:
         """End a subscription. If ``cause`` is given, record the subscription's unsent messages as lost."""
+        self._suspended.pop((node_id, topic), None)
         for buffer in self.buffers.pop((node_id, topic), ()):
             self._due.pop(buffer, None)
             for subject in list(buffer.waiting.by_subject):
@@ -270,13 +273,16 @@ class ConflatingPublisher:
         self._matching.clear()
 
     def topics_of(self, node_id: str) -> list[bytes]:
-        return [topic for its_node, topic in self.buffers if its_node == node_id]
+        """Return the topics of a node's subscriptions that are not suspended."""
+        topics = [topic for its_node, topic in self.buffers if its_node == node_id]
+        return [topic for topic in topics if (node_id, topic) not in self._suspended]
 
     def is_watched(self, group: str | None) -> bool:
         return group is not None and bool(self._subscriptions_of(group))
 
     def nodes_of(self, group: str) -> list[str]:
-        return [buffers[0].node_id for buffers in self._subscriptions_of(group)]
+        keys = [(buffers[0].node_id, buffers[0].topic) for buffers in self._subscriptions_of(group)]
+        return [node_id for node_id, topic in keys if (node_id, topic) not in self._suspended]
 
     def waits_for(self, group: str, number: int) -> str | None:
         """Return the id of a node to which message ``number`` of ``group`` has yet to be sent, or None."""
@@ -325,7 +331,7 @@ class ConflatingPublisher:
         ``frames`` are the frames since that number that the publisher still has. If there are none, a loss is recorded.
         """
         buffers = self.buffers.get((node_id, topic))
-        if buffers is None:
+        if buffers is None or buffers[0].was_suspended:
             return
         if not frames:
             prefix = id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(group))
@@ -401,12 +407,13 @@ class ConflatingPublisher:
 
     def _receive_request(self, node_id: str, request: RoundRequest, _body: bytes | None) -> None:
         buffers = self.buffers.get((node_id, request.topic))
-        if buffers is not None:
+        if buffers is not None and (node_id, request.topic) not in self._suspended:
             buffer = buffers[request.priority]
             if request.subjects:
                 buffer.to_refresh = request.subjects
             else:
                 buffer.is_round_requested = True
+                buffer.unconfirmed = {}
             self._send_soon(buffer)
         elif request.subjects:
             # The node has left and joined again, and its new subscription has yet to be restored. Without an answer, it
@@ -421,6 +428,7 @@ class ConflatingPublisher:
     def _resume_after_reset(self, node_id: str) -> None:
         """Resume sending to a node after a session reset. The node's requests for more messages may have been lost."""
         for topic in self.topics_of(node_id):
+            self._requeue_unconfirmed(node_id, topic)
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
@@ -446,6 +454,8 @@ class ConflatingPublisher:
                 messages, _ = buffer.waiting.take_round(buffer.waiting.by_subject)
                 covered = 0  # This marks a regular round on the wire.
                 buffer.is_round_requested = False
+            if buffer.node_id != runtime.node_id:
+                buffer.unconfirmed.update((subject_of(message), message) for message in messages)
             # At shutdown, keep sending rounds without waiting for further requests.
             if self._is_leaving:
                 buffer.is_round_requested = True
@@ -476,38 +486,58 @@ class ConflatingPublisher:
                 self._links.link_to_node(buffer.node_id), request, message.payload, buffer.priority
             )
         except PeerLost as error:
-            self._record_loss(buffer, message, LossCause.PEER_LOST, str(error))
+            # A subscription that continues sends the message again.
+            if (buffer.node_id, buffer.topic) not in self.buffers:
+                self._record_loss(buffer, message, LossCause.PEER_LOST, str(error))
         finally:
             buffer.is_sending_large = False
         self._send_soon(buffer)
 
     # -- lost peers, and shutdown --------------------------------------------------------------------------------------
 
-    def abandon(self, node_id: str, incarnation: int) -> None:
-        """Set aside the unsent messages of a peer that has been unreachable for too long.
+    def suspend(self, node_id: str, incarnation: int) -> None:
+        """Keep the buffers of a peer that has been unreachable for too long, until it subscribes again."""
+        for topic in self.topics_of(node_id):
+            self._suspended[node_id, topic] = incarnation
+            self._requeue_unconfirmed(node_id, topic)
+            for buffer in self.buffers[node_id, topic]:
+                self._due.pop(buffer, None)
+                buffer.is_round_requested = False
+                buffer.to_refresh = []
+                buffer.was_suspended = True
 
-        They count as lost only if the same process returns (see ``peer_returned``), and not if that process has ended.
-        """
-        buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
-        unsent = [(buffer, message) for buffer in buffers for message in buffer.waiting.by_subject.values()]
-        if unsent:
-            self.abandoned[node_id] = _AbandonedPeer(incarnation, unsent)
+    def end_suspended(self, node_id: str, is_wanted: Callable[[int, str], bool] | None = None) -> None:
+        """End a peer's suspended subscriptions, except those for which ``is_wanted(incarnation, group)`` is true."""
+        for (its_node, topic), incarnation in list(self._suspended.items()):
+            if its_node == node_id and not (is_wanted and is_wanted(incarnation, group_of(topic) or "")):
+                self.unsubscribe(node_id, topic)
 
-    def peer_returned(self, node_id: str, incarnation: int) -> None:
-        """Record the abandoned messages as lost, if the peer is the same process as before."""
-        peer = self.abandoned.pop(node_id, None)
-        if peer is None or peer.incarnation != incarnation:
-            return
-        for buffer, message in peer.unsent:
-            if not message.is_retained:
-                self._record_loss(buffer, message, LossCause.PEER_LOST, f"node {node_id} was unreachable for too long")
+    def _requeue_unconfirmed(self, node_id: str, topic: bytes) -> None:
+        """Queue the rounds again that may have been lost with a session. The subscriber ignores repetitions."""
+        for buffer in self.buffers[node_id, topic]:
+            sent = buffer.unconfirmed
+            buffer.unconfirmed = {}
+            self._put(buffer, [sent[subject] for subject in sent if subject not in buffer.waiting.by_subject])
+
+    def unconfirmed(self) -> Counter[str]:
+        """Count, for each peer, the sent messages that may not have arrived yet."""
+        counts: Counter[str] = Counter()
+        for (node_id, _), buffers in self.buffers.items():
+            link = self._links.get(node_id)
+            if link is not None:
+                sent = sum(len(buffer.unconfirmed) for buffer in buffers)
+                # A subscriber whose handler is busy confirms nothing, but its link does.
+                if link.unacknowledged or any(buffer.is_sending_large for buffer in buffers):
+                    counts[node_id] += sent
+        return +counts
 
     def send_all(self) -> None:
         """Send all buffered messages at shutdown, without waiting for the subscribers to ask for them."""
         self._is_leaving = True
         for (node_id, topic), buffers in self.buffers.items():
             # Renewing a subscription schedules its next round.
-            self.subscribe(node_id, topic, buffers[0].excluded_sender)
+            if (node_id, topic) not in self._suspended:
+                self.subscribe(node_id, topic, buffers[0].excluded_sender)
 
     def busy_nodes(self) -> list[str]:
         """Return the nodes to which a round is being sent, or is about to be."""

@@ -22,7 +22,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import NodeRecord
-from zmesh.base.wildcards import is_pattern, name_error
+from zmesh.base.wildcards import is_pattern, name_error, overlaps
 from zmesh.errors import NetworkError
 from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
@@ -442,6 +442,11 @@ class Publisher:
     def peer_connected(self, record: NodeRecord) -> None:
         """Restore the subscriptions of a peer that has returned after its session had ended."""
         node_id = record.node_id
+
+        def is_wanted(incarnation: int, name: str) -> bool:
+            return incarnation == record.incarnation and any(overlaps(listed, name) for listed in record.subscriptions)
+
+        self.conflating_publisher.end_suspended(node_id, is_wanted)
         if node_id in self.kept.absences:
             for pattern in self.absent.restore(record, partial(self._may_subscribe, node_id)):
                 self._subscribe_pattern(node_id, pattern)
@@ -556,7 +561,7 @@ class Publisher:
     def disconnect(self, node_id: str) -> None:
         """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
         self._granted.forget(node_id)
-        self.conflating_publisher.abandoned.pop(node_id, None)
+        self.conflating_publisher.end_suspended(node_id)
         self._publish_socket.cut(node_id)
 
     # -- evicting idle topics ------------------------------------------------------------------------------------------

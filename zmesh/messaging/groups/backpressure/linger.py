@@ -120,7 +120,7 @@ class Linger:
 
     def _unconfirmed(self) -> Counter[str]:
         """Count, for each peer, the published events that it has not acknowledged."""
-        counts = self._queues.unconfirmed()
+        counts = self._queues.unconfirmed() + self._publisher.conflating_publisher.unconfirmed()
         for node_id, _, numbers in self._publisher.unconfirmed():
             counts[node_id] += len(numbers)
         return counts
