@@ -176,6 +176,7 @@ class ConflationBuffer:
     """Holds the latest unsent messages for one ``newest=True`` subscription. Each priority has its own buffer."""
 
     __slots__ = (
+        "end_record",
         "excluded_sender",
         "is_round_requested",
         "is_sending_large",
@@ -198,6 +199,8 @@ class ConflationBuffer:
         self.waiting = LatestMessages()
         # These messages were sent since the last regular request, so they may not have arrived.
         self.unconfirmed: dict[Subject, LatestMessage] = {}
+        # The last round has arrived once the link has acknowledged the records below this number.
+        self.end_record = 0
         # The buffer has outlasted a session, so it needs no messages from the history.
         self.was_suspended = False
         # The two kinds of request are independent. A refresh is answered first, and leaves a regular request open.
@@ -474,6 +477,8 @@ class ConflatingPublisher:
                     # sending, the copies for different subscribers are equal.
                     copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None
                 self._unicast.send_control(buffer.node_id, round_)
+                if buffer.node_id != runtime.node_id:
+                    buffer.end_record = self._links.link_to_node(buffer.node_id).next_record
                 self._send_soon(buffer)
         for copy in copies:
             self._publish_socket.publish(copy)
@@ -482,9 +487,8 @@ class ConflatingPublisher:
         (message,) = round_.messages
         request = replace(round_, messages=[replace(message, payload=b"")])
         try:
-            await self._unicast.send(
-                self._links.link_to_node(buffer.node_id), request, message.payload, buffer.priority
-            )
+            link = self._links.link_to_node(buffer.node_id)
+            buffer.end_record = await self._unicast.send(link, request, message.payload, buffer.priority) + 1
         except PeerLost as error:
             # A subscription that continues sends the message again.
             if (buffer.node_id, buffer.topic) not in self.buffers:
@@ -520,16 +524,18 @@ class ConflatingPublisher:
             self._put(buffer, [sent[subject] for subject in sent if subject not in buffer.waiting.by_subject])
 
     def unconfirmed(self) -> Counter[str]:
-        """Count, for each peer, the sent messages that may not have arrived yet."""
+        """Count, for each peer, the messages that are on their way, or that wait behind those."""
         counts: Counter[str] = Counter()
         for (node_id, _), buffers in self.buffers.items():
             link = self._links.get(node_id)
-            if link is not None:
-                sent = sum(len(buffer.unconfirmed) for buffer in buffers)
-                # A subscriber whose handler is busy confirms nothing, but its link does.
-                if link.unacknowledged or any(buffer.is_sending_large for buffer in buffers):
-                    counts[node_id] += sent
-        return +counts
+            if link is None:
+                continue
+            for buffer in buffers:
+                # A subscriber whose handler is busy requests no round, but its link acknowledges the last one.
+                is_in_flight = buffer.unconfirmed and link.sending.acked < buffer.end_record <= link.next_record
+                if is_in_flight or buffer.is_sending_large or buffer in self._due:
+                    counts[node_id] += len(buffer.unconfirmed) + len(buffer.waiting.by_subject)
+        return counts
 
     def send_all(self) -> None:
         """Send all buffered messages at shutdown, without waiting for the subscribers to ask for them."""

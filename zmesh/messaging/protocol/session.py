@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from io import BytesIO
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -74,6 +75,7 @@ class SendSession:
         "_probe_wait_s",
         "_resent_below",
         "acked",
+        "acked_at",
         "congestion",
         "held",
         "in_flight_bytes",
@@ -91,6 +93,7 @@ class SendSession:
         self.in_flight_bytes = 0  # The held frames have this total size.
         self.congestion = CongestionWindow()
         self._probe_at: float | None = None
+        self.acked_at = -inf  # ``acked`` last grew at this time.
         self._probe_wait_s = PROBE_WAIT.first_s
         # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
         self._resent_below = 0
@@ -146,6 +149,7 @@ class SendSession:
             self.limit = limit
 
         if ack > self.acked:
+            self.acked_at = now
             # Free the acknowledged frames. A valid acknowledgement ends exactly where a frame ends.
             held = self.held
             ack_took_s = 0.0

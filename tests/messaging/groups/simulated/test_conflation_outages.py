@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from tests.messaging.groups.simulated.test_shared_paths import Source, Subscriber
+from tests.messaging.groups.simulated.test_shared_paths import Source, Subscriber, slow_link
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
 
@@ -71,3 +71,23 @@ async def test_publisher_that_ends_in_a_short_outage_waits_for_the_viewer(mesh):
         await asyncio.sleep(6)
     await leaving
     await mesh.until(lambda: has_final_messages(viewer, source, 1), 1)
+
+
+@pytest.mark.parametrize(("size", "topics"), [(10_000, 200), (100_000, 20), (2_000_000, 1)])
+@directed
+async def test_publisher_that_ends_sends_its_final_messages_over_a_slow_link(mesh, size, topics):
+    source, viewer = await source_and_viewer(mesh)
+    with slow_link(mesh, 100_000):
+        await source.publish(topics, size, topics=topics)
+        await source.node.leave()
+    await mesh.until(lambda: has_final_messages(viewer, source, topics), 1)
+
+
+@directed
+async def test_publisher_that_ends_does_not_wait_for_the_viewers_handler(mesh):
+    source, viewer = await source_and_viewer(mesh)
+    viewer.seconds = 100
+    await source.publish(5, 10, pause_s=0.1)
+    began = mesh.now
+    await source.node.leave()
+    assert mesh.now - began < 1

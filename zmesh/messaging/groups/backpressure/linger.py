@@ -72,7 +72,8 @@ class Linger:
             if queued < queued_before:
                 queues_stalled_at = clock() + self._paths.lag_s
             are_queues_moving = queued and clock() < queues_stalled_at
-            if not are_queues_moving and not any(map(self._is_moving, self._paths.by_node.values())):
+            are_rounds_moving = any(map(self._is_link_moving, self._publisher.conflating_publisher.unconfirmed()))
+            if not (are_queues_moving or are_rounds_moving or any(map(self._is_moving, self._paths.by_node.values()))):
                 break
             self.polls += 1
             await asyncio.sleep(POLL_S)
@@ -83,6 +84,10 @@ class Linger:
         """Whether frames are arriving on a path, and its node's handlers are not what delays their reports."""
         recently = self._runtime.clock() - self._paths.lag_s
         return self._is_behind(path.node_id) and path.arrived_at > recently and path.busy_at <= recently
+
+    def _is_link_moving(self, node_id: str) -> bool:
+        link = self._links.get(node_id)
+        return link is not None and link.sending.acked_at > self._runtime.clock() - self._paths.lag_s
 
     def report_losses(self) -> None:
         """Warn of the events that peers may lack. Queue groups and links count their own losses."""
