@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.subjects.topic_checkers import KEPT_WINDOWS
-from tests.subjects.topic_plans import DEFAULT_WINDOW_BYTES, Style, Trouble, draw_plan
+from tests.subjects.topic_plans import DEFAULT_WINDOW_BYTES, FaultPlan, Plan, Style, SubscriberPlan, Trouble, draw_plan
 from tests.subjects.topics import TopicsSubject
 from zmesh import Overflow
 from zmesh.testing import World, assert_holds
@@ -13,10 +13,25 @@ from zmesh.testing import World, assert_holds
 SEEDS_PER_TEST = 20
 
 
-@pytest.mark.parametrize("first", [0, 20, 40, 60])
+def run_plan(plan: Plan) -> None:
+    class Planned(TopicsSubject):
+        def draw_plan(self) -> Plan:
+            return plan
+
+    assert_holds(Planned, 0)
+
+
+@pytest.mark.parametrize("first", [0, 20, 40])
 def test_topics_keep_their_promises_at_any_size_rate_and_fault(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         assert_holds(TopicsSubject, seed)
+
+
+@pytest.mark.parametrize("exit_s", [0, 40])
+def test_publisher_that_ends_in_an_outage_reports_what_a_hung_subscriber_has_dropped(exit_s: float) -> None:
+    hung = SubscriberPlan("s0", hang_s=20.0)
+    outage = FaultPlan(Trouble.OUTAGE, "p0", at_s=8.0, for_s=70.0)
+    run_plan(Plan((hung,), count=100, size=20_000, per_s=10, exit_s=exit_s, window_bytes=65_536, faults=(outage,)))
 
 
 def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:

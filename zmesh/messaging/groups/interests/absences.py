@@ -38,7 +38,7 @@ class AbsentSubscribers:
             subscriber = topic.machine.subscribers.get(node_id)
             if subscriber is not None and topic.origin.group is not None:
                 absence.positions[topic.origin.group] = subscriber.position
-                absence.missing += topic.machine.next_record - subscriber.arrived
+                absence.missing += topic.machine.next_record - subscriber.position
         if absence.subscriptions and node_id not in self._kept.absences:
             self._kept.begin_absence(node_id, absence)
             # Nothing limits the socket's queue for a node that is no subscriber.
