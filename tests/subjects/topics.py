@@ -20,10 +20,12 @@ import zmesh
 from tests.subjects.topic_checkers import CHECKERS, HELD_WINDOWS, Accepted, Handled, Measured, Tally, TopicChecker
 from tests.subjects.topic_plans import FaultPlan, Plan, Style, Trouble, draw_plan
 from tests.support.held_bytes import held_bytes
+from tests.support.real_meshes import node_of
 from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.testing import CoroutineProcess, Host, Place, Rule, Settings, Stream, Subject, World
 from zmesh.testing.conditions import between
 from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame
+from zmesh.testing.environment.node import SimulatedPlanes
 from zmesh.testing.scenario import rest_of
 from zmesh.testing.simulation import Main
 
@@ -36,7 +38,12 @@ STALLED_S: Final = 90.0
 
 
 class NodeProcess(CoroutineProcess):
-    """A process that counts the data that it receives, and whose event loop can be blocked while heartbeats go on."""
+    """A process that counts the data that it receives, and whose event loop can be blocked.
+
+    While it is blocked, inputs go straight to the node's planes. Heartbeats continue, and data waits for the loop.
+    """
+
+    planes: SimulatedPlanes
 
     def __init__(self, host: Host, main: Main, received_bytes: Counter[str]) -> None:
         super().__init__(host, main)
@@ -48,16 +55,21 @@ class NodeProcess(CoroutineProcess):
             self._received_bytes[self.host.name] += sum(map(len, message.parts))
         elif isinstance(message, PublishedFrame):
             self._received_bytes[self.host.name] += len(message.data)
-        super().receive(now, sender, message)
+        receiver = self.planes if now < self.blocked_until else super()
+        receiver.receive(now, sender, message)
+
+    def disconnected(self, now: float, peer: str) -> None:
+        receiver = self.planes if now < self.blocked_until else super()
+        receiver.disconnected(now, peer)
+
+    def handle_timeout(self, now: float) -> None:
+        receiver = self.planes if now < self.blocked_until else super()
+        receiver.handle_timeout(now)
 
     def next_deadline(self) -> float | None:
-        if self.host.now < self.blocked_until:
-            return min(self.blocked_until, self._environment.next_deadline() or inf)
+        if self.blocked_until and self.host.now < self.blocked_until:
+            return min(self.blocked_until, self.planes.next_deadline() or inf)
         return super().next_deadline()
-
-    def _run(self) -> None:
-        if self.host.now >= self.blocked_until:
-            super()._run()
 
 
 class TopicsSubject(Subject):
@@ -169,11 +181,12 @@ class TopicsSubject(Subject):
 
     async def _main(self, place: Place) -> None:
         plan = self._plan
+        self.world.host(place.name).process.planes = place.planes
         settings = {"mesh": "simulated", "node_id": place.name, "home": "/simulated", "window_bytes": plan.window_bytes}
         network = zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | settings), place.planes)
         async with network:
             # Unlike ``network.losses``, this also works after the exit.
-            self._read_losses[place.name] = network._joined.plane.runtime.losses.log.losses
+            self._read_losses[place.name] = node_of(network).plane.runtime.losses.log.losses
             await _until(lambda: len(network.registry.nodes()) == len(plan.nodes))
             numbers = [number for number, subscriber in enumerate(plan.subscribers) if subscriber.node == place.name]
             loops = [await self._subscribe(place, network, number) for number in numbers]
