@@ -9,6 +9,7 @@ from tests.messaging.groups.simulated.test_throttles import ROW_BYTES, WINDOW, R
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
 from zmesh import PeerLost
+from zmesh.testing import Rule
 
 directed = partial(support.directed, longest_s=5000)
 # This many rows fit into 32 windows, if each counts 512 bytes more. Its envelope takes a few further bytes.
@@ -160,6 +161,20 @@ async def test_a_leaving_node_sends_a_backlog_without_waiting_for_the_handler(me
     await mesh.until(lambda: len(reader.got) >= 50, 200)
     assert reader.got == list(range(50))
     assert "lost 1 message" not in caplog.text
+
+
+@pytest.mark.parametrize("count", [100, 400])
+@directed
+async def test_a_leaving_node_sends_a_backlog_for_as_long_as_a_slow_link_needs(mesh, count):
+    a, _, reader = await publisher_and_member(mesh, window_bytes=WINDOW)
+    with mesh.rules(Rule(targets=("b",), bytes_per_s=50_000)):
+        with mesh.partition("b"):
+            await asyncio.sleep(40)
+            await Writer(a, count).done
+        await mesh.until(lambda: reader.got, 100)
+        await a.leave()
+    await asyncio.sleep(1)
+    assert reader.got == list(range(count))
 
 
 @pytest.mark.parametrize("absent_s", [0, 5, 40])
