@@ -13,12 +13,12 @@ from zmesh.testing import World, assert_holds
 SEEDS_PER_TEST = 20
 
 
-def run_plan(plan: Plan) -> None:
+def run_plan(plan: Plan, seed: int = 0) -> None:
     class Planned(TopicsSubject):
         def draw_plan(self) -> Plan:
             return plan
 
-    assert_holds(Planned, 0)
+    assert_holds(Planned, seed)
 
 
 @pytest.mark.parametrize("first", [0, 20, 40])
@@ -32,6 +32,17 @@ def test_publisher_that_ends_in_an_outage_reports_what_a_hung_subscriber_has_dro
     hung = SubscriberPlan("s0", hang_s=20.0)
     outage = FaultPlan(Trouble.OUTAGE, "p0", at_s=8.0, for_s=70.0)
     run_plan(Plan((hung,), count=100, size=20_000, per_s=10, exit_s=exit_s, window_bytes=65_536, faults=(outage,)))
+
+
+def test_repair_request_that_overtakes_the_news_of_a_return_loses_nothing() -> None:
+    subscribers = (SubscriberPlan("s1", overflow=Overflow.BLOCK, each_s=0.000684), SubscriberPlan("s0"))
+    freeze = FaultPlan(Trouble.FROZEN, "s1", at_s=0.00799, for_s=246.0)
+    run_plan(Plan(subscribers, count=36, size=1_000_000, start_s=5.0, faults=(freeze,)), seed=215)
+
+
+def test_idle_topics_do_not_keep_their_last_events() -> None:
+    hung = SubscriberPlan("s0", overflow=Overflow.BLOCK, hang_s=10.0, hang_at=59)
+    run_plan(Plan((hung,), count=60, size=200_000, topics=60, per_s=20, window_bytes=65_536))
 
 
 def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:

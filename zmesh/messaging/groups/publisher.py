@@ -390,6 +390,9 @@ class Publisher:
         if control.kind is POSITION:
             topic.receive_position(now, node_id, control.position)
         elif control.kind is TopicControlKind.REPAIR:
+            if node_id in self.kept.absences:
+                # The request has overtaken the news of the node's return, which restores its position. It asks again.
+                return
             topic.notify_subscribers(topic.repair(now, node_id, control.position))
             # No repair can help if the missing message exceeds the subscriber's size limit.
             topic.skip_too_large(node_id, control.position)

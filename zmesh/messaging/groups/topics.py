@@ -456,6 +456,7 @@ class PublishedTopic(SendQueue):
             return None
 
         self._record_groups = []
+        self._payloads = []
         self.sender = NO_SENDER
         first = machine.next_record
         group = self.origin.group
@@ -590,6 +591,7 @@ class PublishedTopic(SendQueue):
 
         # Encode the frame, and keep it for retransmission, as ``_send_frame`` does.
         self._record_groups = []
+        self._payloads = []
         self.sender = NO_SENDER
         first = machine.next_record
         count = self._next_number - first
