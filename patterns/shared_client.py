@@ -178,21 +178,34 @@ class SharedClient(Generic[Value]):
         self._process_id = os.getpid()
 
     def _run(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
-        with new_runner(asyncio.SelectorEventLoop) as runner:
-            runner.run(self._serve(opened))
-
-    async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
         try:
-            await self._driver.open()
-            try:
-                opened.set_result(asyncio.get_running_loop())
-                await self._end.wait()
-            finally:
-                await self._driver.close()
+            _check_no_running_loop()
+            with new_runner(asyncio.SelectorEventLoop) as runner:
+                runner.run(self._serve(opened))
         except Exception as error:
             if opened.done():
                 raise
             opened.set_exception(error)
+
+    async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
+        await self._driver.open()
+        try:
+            opened.set_result(asyncio.get_running_loop())
+            await self._end.wait()
+        finally:
+            await self._driver.close()
+
+
+def _check_no_running_loop() -> None:
+    """Raise ``UsageError`` if this new thread already has an event loop, because it is only a greenlet."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise UsageError(
+        "under gevent, only one SharedClient or other asyncio event loop can run at a time: share that client, or use "
+        "a LazyPirateClient"
+    )
 
 
 class _SubmittedRequest(Generic[Value]):

@@ -355,6 +355,14 @@ with FreelanceServer(AT) as server:
             assert [request.get() for request in requests] == [[b"%d" % number] for number in range(20)]
 serving.get()
 
+with FreelanceServer(AT) as server, SharedClient(server.endpoint()), gevent.Timeout(60.0):
+    try:
+        SharedClient(server.endpoint())
+    except UsageError as error:
+        assert "LazyPirateClient" in str(error)
+    else:
+        raise AssertionError("a second event loop has started")
+
 with zmq.Context() as context, context.socket(zmq.PULL) as pull, context.socket(zmq.PUSH) as push:
     with ConnectedPeers(pull) as peers:
         pull.bind(AT)
