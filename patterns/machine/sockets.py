@@ -204,7 +204,7 @@ def _new_socket(context: Context, kind: int) -> Socket:
 def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
     try:
         socket.set(option, value)
-    except (zmq.ZMQError, TypeError) as error:
+    except (zmq.ZMQError, TypeError, OverflowError) as error:
         try:
             name = zmq.SocketOption(option).name
         except ValueError:

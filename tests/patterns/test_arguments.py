@@ -198,3 +198,9 @@ def test_a_context_for_asyncio_will_do() -> None:
 def test_pulse_has_numbers() -> None:
     with pytest.raises(ConfigurationError, match="heartbeat_s='1' must be a number"):
         zmesh.patterns.Pulse("1", 3)
+
+
+@pytest.mark.parametrize("value", [2**31, 2**70, -(2**40)])
+def test_an_option_that_overflows_is_named(value: int) -> None:
+    with pytest.raises(ConfigurationError, match="RCVHWM"):
+        zmesh.patterns.Hub("tcp://127.0.0.1:*", options={zmq.RCVHWM: value})
