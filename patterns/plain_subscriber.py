@@ -56,7 +56,7 @@ class _PlainSubscriber(Listener[bool]):
             bind: Whether to listen at ``endpoint``, for publishers that connect.
             codec: How to decode the last frame: ``"json"``, ``"msgpack"``, a type, or ``Json(type)``.
             max_frame_bytes: A message with a longer frame is logged and dropped.
-            options: ZeroMQ socket options, such as CURVE keys. With ``zmq.RCVHWM``, the subscriber drops nothing.
+            options: ZeroMQ socket options, such as CURVE keys. With ``{zmq.RCVHWM: 0}``, the subscriber drops nothing.
             endpoint_options: Further options for single endpoints, such as each publisher's CURVE key.
             context: Your own ZeroMQ context. By default, the subscriber creates one.
 
@@ -65,7 +65,8 @@ class _PlainSubscriber(Listener[bool]):
         """
         topics = topics_of(topics)
         self._codec = codec_of(codec, max_frame_bytes)
-        is_lossless = zmq.RCVHWM in options_of(options) and not newest
+        # Behind a bounded ZeroMQ queue, a subscriber that stopped reading would make the publisher drop silently.
+        is_lossless = options_of(options).get(zmq.RCVHWM) == 0 and not newest
         machine_class = LosslessSubscriberMachine if is_lossless else PlainSubscriberMachine
         self._machine = machine_class(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
         self._logged_drops = 0
@@ -269,7 +270,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
 
 
 class LosslessSubscriberMachine(PlainSubscriberMachine):
-    """Stops reading a socket whose buffer is full, so that ``zmq.RCVHWM`` works as it does on a SUB socket.
+    """Stops reading a socket whose buffer is full, so that further messages wait in ZeroMQ's unlimited queue.
 
     Each socket has its own limit, so that one publisher's backlog does not keep the others from being read.
     """

@@ -72,7 +72,7 @@ class _TwoWayHandle(Handle[None]):
                 raise ConfigurationError(f"{type(self).__name__} manages zmq.{option.name}: remove it from options")
         linger_ms = options.get(zmq.LINGER, config.linger_ms)
         self._linger_s = linger_ms / 1000 if isinstance(linger_ms, int) and linger_ms >= 0 else math.inf
-        self._limits = QueueLimits(queued=_limit_of(options, zmq.SNDHWM), unread=_limit_of(options, zmq.RCVHWM))
+        self._limits = QueueLimits(queued=_limit_of(options, zmq.SNDHWM), keeps_all_unread=options.get(zmq.RCVHWM) == 0)
         # The state machine applies ``SNDHWM``, because the socket's own queue must fit the window.
         return replace(config, options={option: value for option, value in options.items() if option != zmq.SNDHWM})
 

@@ -60,7 +60,6 @@ class ReadMark(NamedTuple):
 
     session: HubSession
     read_bytes: int
-    read_messages: int
 
 
 class HubSession:
@@ -78,8 +77,6 @@ class HubSession:
         # ``ReadMark`` when ``received_bytes`` reaches ``mark_at_bytes``.
         self.received = 0
         self.received_bytes = 0
-        self.dropped = 0
-        self.read_messages = 0
         self.read_bytes = 0
         self.mark_at_bytes = CREDIT_STEP_BYTES
 
@@ -95,12 +92,8 @@ class HubSession:
         # A waiting sender causes no further warning before this time.
         self.warn_of_wait_at = -math.inf
 
-    def count_unread(self) -> int:
-        return self.received - self.dropped - self.read_messages
-
     def record_read(self, mark: ReadMark) -> None:
         """Record that the user has reached ``mark``. Several threads may report their marks out of order."""
-        self.read_messages = max(self.read_messages, mark.read_messages)
         self.read_bytes = max(self.read_bytes, mark.read_bytes)
 
     def has_credit(self) -> bool:

@@ -40,12 +40,12 @@ Effects = Sequence[Effect[None]]
 
 
 class QueueLimits(NamedTuple):
-    """The user's high-water marks, in messages per peer. They can only raise the limits that are set in bytes."""
+    """The user's high-water marks for each peer. They can only raise the limits that are set in bytes."""
 
     # This many messages are queued for a full receiver before ``send`` waits. It comes from ``zmq.SNDHWM``.
     queued: float = 0
-    # This many unread messages are kept, whatever their size. It comes from ``zmq.RCVHWM``.
-    unread: float = 0
+    # If true, ``MAX_UNREAD_BYTES`` does not apply. The user has set ``zmq.RCVHWM`` to 0.
+    keeps_all_unread: bool = False
 
 
 DEFAULT_LIMITS: Final = QueueLimits()
@@ -149,11 +149,10 @@ class TwoWayMachine(PatternMachine[None], ABC):
         if total_bytes >= session.mark_at_bytes:
             # The memory limit is checked only when a mark is due, so it can be exceeded slightly.
             is_full = session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES
-            if is_full and session.count_unread() > self._limits.unread:
-                session.dropped += 1
+            if is_full and not self._limits.keeps_all_unread:
                 return self.drop(now, session.name, _TOO_MANY_UNREAD)
             session.mark_at_bytes = total_bytes + CREDIT_STEP_BYTES
-            self.inbox.append(session.name, ReadMark(session, total_bytes, session.received - session.dropped))
+            self.inbox.append(session.name, ReadMark(session, total_bytes))
         session.received_bytes = total_bytes
         name = session.name
         if name == self.inbox.only_name:

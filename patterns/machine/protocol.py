@@ -110,7 +110,7 @@ class PatternMachine(Generic[Item]):
     # If true, a blocking driver also runs the machine between the user's calls. Such a machine limits its unread
     # messages itself.
     is_two_way = False
-    # If true, the driver reads a socket only while ``is_full`` is false. The socket's options must have ``zmq.RCVHWM``.
+    # If true, the driver reads a socket only while ``is_full`` is false. The user must have set ``zmq.RCVHWM`` to 0.
     applies_backpressure = False
     # The warning about messages that exceed ``backlog_bytes`` gives this advice.
     backlog_advice = "remove the limit with the socket option {zmq.RCVHWM: 0}"

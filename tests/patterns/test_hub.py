@@ -337,8 +337,8 @@ async def test_sndhwm_lets_a_hub_send_all_tasks_before_it_collects_the_results(i
         assert [(await stage.call(hub.receive)).body for _ in tasks] == tasks
 
 
-@pytest.mark.parametrize(("options", "kept"), [({}, 4), ({zmq.RCVHWM: 0}, 10), ({zmq.RCVHWM: 7}, 7)])
-def test_rcvhwm_keeps_the_messages_of_a_fast_dealer(options, kept, monkeypatch):
+@pytest.mark.parametrize(("options", "kept"), [({}, 4), ({zmq.RCVHWM: 0}, 10), ({zmq.RCVHWM: 7}, 4)])
+def test_only_rcvhwm_0_keeps_the_messages_of_a_fast_dealer(options, kept, monkeypatch):
     monkeypatch.setattr("zmesh.patterns.hub.two_way.MAX_UNREAD_BYTES", 4 * 2**20)
     with (
         zmq.Context() as context,

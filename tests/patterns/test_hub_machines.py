@@ -221,9 +221,9 @@ def test_the_unread_messages_of_a_bare_dealer_are_limited_and_drops_are_counted(
     assert caplog.text.count("256 MiB are unread") == 1
 
 
-@pytest.mark.parametrize(("limit", "kept"), [(10, 256), (280, 280), (math.inf, 300)])
-def test_rcvhwm_keeps_more_unread_messages_of_a_bare_dealer(limit, kept, caplog):
-    pair = Pair(limits=QueueLimits(unread=limit))
+@pytest.mark.parametrize(("keeps_all", "kept"), [(False, 256), (True, 300)])
+def test_rcvhwm_keeps_more_unread_messages_of_a_bare_dealer(keeps_all, kept, caplog):
+    pair = Pair(limits=QueueLimits(keeps_all_unread=keeps_all))
     for _ in range(2):
         for _ in range(300):
             pair.hub.receive(pair.now, SOCKET, [b"drone", MEBIBYTE])

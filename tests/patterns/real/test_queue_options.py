@@ -266,7 +266,7 @@ async def paused_subscriber(stage, count, **settings):
     return subscriber, *publishers
 
 
-@pytest.mark.parametrize("options", [{}, {zmq.RCVHWM: 0}, {zmq.RCVHWM: 5}], ids=["default", "unlimited", "limited"])
+@pytest.mark.parametrize("options", [{}, {zmq.RCVHWM: 0}], ids=["default", "unlimited"])
 @pytest.mark.parametrize("size_bytes", [2 * MIB, 1920 * 1080 * 3])
 @on_event_loop
 async def test_a_paused_subscriber_of_pictures_warns_or_keeps_all(is_async, options, size_bytes, tmp_path, caplog):
@@ -291,20 +291,32 @@ async def test_a_paused_subscriber_of_pictures_warns_or_keeps_all(is_async, opti
         assert all("{zmq.RCVHWM: 0}" in line for line in caplog.messages)
 
 
+@pytest.mark.parametrize("limit", [1, 5, 100])
 @on_event_loop
-async def test_a_full_subscriber_bounds_its_memory_idles_and_still_reads_other_publishers(is_async, tmp_path):
+async def test_a_lagging_subscriber_with_a_bounded_queue_behaves_as_released(is_async, limit, tmp_path, caplog):
     picture = bytes(4 * MIB)
     async with staged(is_async, tmp_path) as stage:
-        subscriber, flooding, quiet = await paused_subscriber(stage, 2, options={zmq.RCVHWM: 5})
-        sent = 0
-        for _ in range(60):
-            try:
-                flooding.send_multipart([b"flood", picture], zmq.NOBLOCK, copy=False)
-                sent += 1
-            except zmq.Again:
-                await asyncio.sleep(0)
-        # ZeroMQ holds 25 + 5 messages, and the subscriber's buffer 32 MiB.
-        assert 30 <= sent <= 38
+        subscriber, publisher = await paused_subscriber(stage, 1, options={zmq.RCVHWM: limit})
+        for number in range(24):
+            last = publisher.send_multipart([bytes([number]), picture], copy=False, track=True)
+        if is_async:
+            await until(lambda: last.done, "the subscriber has taken everything from ZeroMQ")
+        numbers = []
+        while 23 not in numbers:
+            numbers += (await stage.call(subscriber.receive))[0]
+    # The asyncio form keeps the newest 32 MiB. The blocking form leaves the messages in ZeroMQ's queue.
+    assert numbers == list(range(17 if is_async else 0, 24))
+    assert ("dropped the oldest 17 message(s)" in caplog.text) == is_async
+
+
+@on_event_loop
+async def test_a_full_subscriber_idles_and_still_reads_other_publishers(is_async, tmp_path):
+    picture = bytes(4 * MIB)
+    async with staged(is_async, tmp_path) as stage:
+        subscriber, flooding, quiet = await paused_subscriber(stage, 2, options={zmq.RCVHWM: 0})
+        sent = 40
+        for _ in range(sent):
+            flooding.send_multipart([b"flood", picture], copy=False)
         await asyncio.sleep(0.1)
         flooding.close()  # ZeroMQ signals this to the full socket.
         began = time.thread_time()
