@@ -26,6 +26,7 @@ from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, 
 from zmesh.patterns.machine.asynchronous import AsyncDriver
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.handles import AsyncHandle
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
 from zmesh.patterns.machine.protocol import (
@@ -74,7 +75,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]], Generic[Value]):
 
 
 @exported_from("zmesh.patterns")
-class SharedClient(Generic[Value]):
+class SharedClient(StaticGeneric[Value]):
     """A thread-safe request-reply client with retries. Any thread may call it or close it.
 
     Example::

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import math
 from random import Random
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.public import exported_from
@@ -28,6 +28,7 @@ from zmesh.patterns.clone.messages import (
     update_socket,
 )
 from zmesh.patterns.machine.codec import Value
+from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.protocol import (
     BACKLOG_BYTES,
     DeliverItem,
@@ -47,7 +48,7 @@ REFRESH_S: Final = 600.0  # By default, a client loads a new snapshot at this in
 
 
 @exported_from("zmesh.patterns")
-class Changed(NamedTuple, Generic[Value]):
+class Changed(NamedTuple, StaticGeneric[Value]):
     """A key that has changed, and its current value."""
 
     key: bytes

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import enum
 import struct
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.patterns.machine.codec import Value
+from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.protocol import Frames
 
 # These are socket names. Each socket is named after the side that it talks to.
@@ -24,7 +25,7 @@ PUBLISHER: Final = "publisher"
 
 
 @exported_from("zmesh.patterns")
-class Published(NamedTuple, Generic[Value]):
+class Published(NamedTuple, StaticGeneric[Value]):
     """A message that a ``NumberedSubscriber`` has received."""
 
     topic: bytes

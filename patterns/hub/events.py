@@ -6,16 +6,15 @@ it receives, or a *bare DEALER*: a plain ZeroMQ socket, which does not. ``Pulse`
 
 from __future__ import annotations
 
-from typing import Generic
-
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
 from zmesh.patterns.machine.codec import Value
+from zmesh.patterns.machine.generics import StaticGeneric
 
 
 @exported_from("zmesh.patterns")
-class PeerMessage(Struct, Generic[Value], frozen=True):
+class PeerMessage(Struct, StaticGeneric[Value], frozen=True):
     """A message that a hub has received."""
 
     name: str

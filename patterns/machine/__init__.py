@@ -9,6 +9,7 @@ Users hold a ``Handle``, which wraps a driver.
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
     settings.py      ``Pulse``, and the checks of users' arguments
     frames.py        the limits of a message, and how its frames are sent and received
+    generics.py      type parameters that only type checkers see
     codec.py         converts users' buffers and values to and from frames
     handlers.py      users' request handlers, and error replies
     callers.py       the name of the authenticated client that has sent a message

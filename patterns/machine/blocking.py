@@ -579,7 +579,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     _now = staticmethod(time.monotonic)
 
     def _watch(self, name: str, socket: Socket) -> None:
-        socket.set(zmq.RCVTIMEO, RAPID_WAIT_MS)
+        # Receiving bypasses a subclass, so this does too: ``zmq.green`` would warn that it ignores the option.
+        zmq.Socket.set(socket, zmq.RCVTIMEO, RAPID_WAIT_MS)
         self._name_by_socket[socket] = name
         self._name_by_descriptor[socket.fileno()] = name
         self._poll_items.append((socket, POLLIN))

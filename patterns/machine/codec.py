@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_origin
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, UsageError
 from zmesh.patterns.machine.frames import as_frame, is_buffer
+from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.protocol import Frames
 
 logger = logging.getLogger("zmesh.patterns")
@@ -41,7 +42,7 @@ PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
 @exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
-class Json(Generic[Value]):
+class Json(StaticGeneric[Value]):
     """A ``codec`` for typed values as JSON: ``codec=Json(Order)``."""
 
     kind: type[Value] | object = Any

@@ -28,7 +28,7 @@ from zmesh.patterns.machine.listeners import claiming, register_listener
 from zmesh.patterns.machine.settings import endpoints_of, options_of, topics_of
 
 Socket = zmq.Socket[bytes]
-# Any context will do, also one of ``zmq.asyncio``, because the patterns choose the class of their sockets.
+# Any context will do, also one of ``zmq.asyncio``, because the patterns bypass its sockets' ``send`` and ``recv``.
 Context = zmq.Context[Any]
 
 # These constants set the frame size above which ZeroMQ disconnects a peer, to protect memory. That size is
@@ -191,7 +191,7 @@ SocketConfigs = Mapping[str, SocketConfig]  # The keys are the machine's socket 
 
 def _new_socket(context: Context, kind: int) -> Socket:
     try:
-        socket: Socket = context.socket(kind, socket_class=zmq.Socket)
+        socket: Socket = context.socket(kind)
     except zmq.ZMQError as error:
         if error.errno != errno.EMFILE:
             raise

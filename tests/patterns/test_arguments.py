@@ -6,9 +6,10 @@ import inspect
 import resource
 import socket
 import threading
+import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar, get_args, get_origin
 
 import pytest
 import zmq
@@ -193,6 +194,31 @@ def test_a_context_for_asyncio_will_do() -> None:
         thread.start()
         assert client.request(b"x") == [b"X"]
         thread.join()
+
+
+def test_a_context_creates_sockets_of_its_own_class() -> None:
+    bound = []
+
+    class RecordingSocket(zmq.Socket[bytes]):
+        def bind(self, addr: str) -> Any:
+            bound.append(addr)
+            return super().bind(addr)
+
+    class RecordingContext(zmq.Context[RecordingSocket]):
+        _socket_class = RecordingSocket
+
+    with RecordingContext() as context, zmesh.patterns.Hub(ANYWHERE, context=context):
+        assert bound == [ANYWHERE]
+
+
+@pytest.mark.parametrize("name", ["SharedClient", "Json", "PeerMessage", "Changed", "Published"])
+def test_a_subclass_may_list_generic_before_or_after_a_class_with_a_type_parameter(name: str) -> None:
+    base = getattr(zmesh.patterns, name)
+    generic = Generic[TypeVar("T")]  # type: ignore[index]
+    subclasses = [types.new_class("Mine", bases) for bases in [(generic, base), (base, generic)]]
+    for cls in (base, *subclasses):
+        assert get_origin(cls[int]) is cls
+        assert get_args(cls[int]) == (int,)
 
 
 def test_pulse_has_numbers() -> None:
