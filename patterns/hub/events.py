@@ -33,7 +33,7 @@ class PeerJoined(Struct, frozen=True):
 
 @exported_from("zmesh.patterns")
 class PeerSilent(Struct, frozen=True):
-    """A peer has sent no heartbeat for ``Pulse.silence_s``. It may have lost its power or its network."""
+    """A peer has not been heard for ``Pulse.silence_s``. It may have lost its power or its network."""
 
     name: str
     """The peer's name."""

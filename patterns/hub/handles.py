@@ -247,7 +247,7 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
         Args:
             endpoint: The address at which to listen, or several. Then ``endpoint()`` returns the last one.
             bare_heartbeats: Pass False to serve existing DEALER and REQ programs. A bare socket then gets no
-                heartbeats, and is never reported as silent, unless it sends a heartbeat itself.
+                heartbeats unless it sends one. On Linux, it is silent while its host acknowledges no data.
             pulse: The heartbeat interval and timeout.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame. Each ``HubPeer`` must have the same.

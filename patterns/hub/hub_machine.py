@@ -82,7 +82,7 @@ class HubMember:
         self.routing_id = routing_id
         self.peer_id = peer_id
         self.is_bare = peer_id is None
-        # Without heartbeats, the peer is sent none, and is never silent.
+        # Without heartbeats, the peer is sent none, and is silent only while its host does not answer TCP.
         self.has_heartbeats = True
         # These frames precede each message to a bare peer. A REQ socket needs an empty one.
         self.envelope: Frames = ()
@@ -369,6 +369,10 @@ class HubMachine(TwoWayMachine):
         self.inbox.append(name, PeerJoined(name))
         return effects
 
+    def _mark_silent(self, member: HubMember) -> None:
+        member.is_silent = True
+        self.inbox.append(member.session.name, PeerSilent(member.session.name))
+
     def _revive(self, member: HubMember) -> None:
         member.is_silent = False
         self.inbox.append(member.session.name, PeerJoined(member.session.name))
@@ -411,6 +415,18 @@ class HubMachine(TwoWayMachine):
             self._retry_at = min(self._retry_at, now + RETRY_S)
         return ()
 
+    def update_unanswered(self, now: float, routing_id: bytes, unanswered_s: float) -> None:
+        """Let TCP's acknowledgements stand in for the heartbeats of a peer that has none."""
+        member = self._by_routing_id.get(routing_id)
+        if member is None or member.has_heartbeats or member.leaves_at is not None:
+            return
+        # The peer's last message may be newer than the measurement.
+        is_silent = min(unanswered_s, now - member.heard_at) >= self._pulse.silence_s
+        if is_silent and not member.is_silent:
+            self._mark_silent(member)
+        elif member.is_silent and not unanswered_s:
+            self._revive(member)
+
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
         """Ask the driver to call ``progress`` for any peer that has a large message in transit."""
         return dict.fromkeys(self._by_routing_id, True)
@@ -451,8 +467,7 @@ class HubMachine(TwoWayMachine):
                 if now < silent_at:
                     self._check_at = min(self._check_at, silent_at)
                 else:
-                    member.is_silent = True
-                    self.inbox.append(member.session.name, PeerSilent(member.session.name))
+                    self._mark_silent(member)
 
     def _retry_blocked(self, now: float) -> Iterator[SendMessage]:
         """Send each bare DEALER's queued messages, until ZeroMQ refuses one.

@@ -129,6 +129,12 @@ class PatternMachine(Generic[Item]):
     def update_health(self, socket: str, health: ConnectionHealth) -> None:
         """Record the current state of a socket's connection."""
 
+    def update_unanswered(self, now: float, routing_id: bytes, unanswered_s: float) -> None:
+        """Record for how long a ROUTER's peer has not answered TCP's retransmissions or probes. 0 means that it does.
+
+        The driver calls this periodically if the socket has ``reports_departures``, and only on Linux.
+        """
+
     def count_lost(self, socket: str, messages: int) -> None:
         """Record that a PUSH socket has discarded queued messages, because their connection has ended."""
 

@@ -193,6 +193,31 @@ async def frozen_subscriber_is_disconnected_only_at_the_memory_limit(host):
     assert above < below == 100, (above, below)
 
 
+async def hub_does_not_wait_for_a_dead_peer_without_heartbeats(host):
+    async with patterns.AsyncHub(ANYWHERE, bare_heartbeats=False, pulse=patterns.Pulse(0.2, 1)) as hub:
+        with await connect(zmq.DEALER, hub.endpoint()) as paused:
+            await paused.send(b"ready")
+            paused_name = (await hub.receive()).name
+            await hub.receive()
+            for _ in range(1000):
+                await hub.send(paused_name, bytes(10_000))
+            with await connect(zmq.DEALER, from_host(host, hub.endpoint())) as robot:
+                await robot.send(b"ready")
+                name = (await hub.receive()).name
+                await hub.receive()
+                power_off(host)
+                async with asyncio.timeout(DETECTION_S):
+                    # This is more than the queues of ZeroMQ and of the kernel hold.
+                    for _ in range(3500):
+                        await hub.send(name, bytes(10_000))
+                    assert await hub.receive() == patterns.PeerSilent(name)
+                assert hub.peers() == [paused_name]
+                firewall(f"delete element ip power off {{ {host} }}")
+                async with asyncio.timeout(2 * DETECTION_S):
+                    assert await hub.receive() == patterns.PeerJoined(name)
+                await receive(robot, 3500)
+
+
 async def pause_has_no_time_limit(host):
     await paused_worker_keeps_its_queue(host, pause_s=65)
 
@@ -215,6 +240,7 @@ SHORT_SCENARIOS = [
     queue_gives_up_a_dead_worker_before_its_time_limit,
     broker_gives_up_a_dead_worker_before_its_time_limit,
     freelance_client_leaves_a_dead_server,
+    hub_does_not_wait_for_a_dead_peer_without_heartbeats,
     frozen_subscriber_is_disconnected_only_at_the_memory_limit,
 ]
 SCENARIOS = {"short": SHORT_SCENARIOS, "long": [pause_has_no_time_limit, only_worker_keeps_its_queue_for_a_minute]}

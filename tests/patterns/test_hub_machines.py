@@ -8,7 +8,7 @@ from collections import deque
 
 import pytest
 
-from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSilent, Refused
+from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSilent, Pulse, Refused
 from zmesh.patterns.hub.hub_machine import HubMachine
 from zmesh.patterns.hub.peer_machine import HubPeerMachine
 from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark, ReceiverFull
@@ -384,3 +384,19 @@ def test_both_machines_survive_garbage():
             frames = [command, *pair.chance.choices(words, k=5 if command == HELLO else pair.chance.randint(0, 2))]
             pair.to_peer.append(frames)
             pair.to_hub.append([pair.chance.choice([pair.routing_id, b"\xff"]), *frames])
+
+
+@pytest.mark.parametrize("has_heartbeats", [False, True])
+def test_a_peer_without_heartbeats_is_silent_while_its_host_does_not_answer(pair, has_heartbeats):
+    hub = HubMachine(Pulse(1, 3), -1, pair.chance.randbytes, authenticates=False, bare_heartbeats=has_heartbeats)
+    hub.receive(0, SOCKET, [b"drone", b"ready"])
+    pair.read(hub)
+    silent, joined = [PeerSilent("drone")], [PeerJoined("drone")]
+    for now in (10, 20):
+        for unanswered_s, events in [(0, []), (2.9, []), (3, silent), (4, []), (0, joined)]:
+            hub.update_unanswered(now, b"drone", unanswered_s)
+            assert pair.read(hub) == ([] if has_heartbeats else events)
+    # A measurement from before the peer's last message is outdated.
+    hub.receive(30, SOCKET, [b"drone", b"back"])
+    hub.update_unanswered(30.2, b"drone", 9)
+    assert hub.present() == ["drone"]

@@ -296,7 +296,10 @@ class PatternSocket:
         if self._peer_meters is not None:
             if self._duplicate_ids is not None:
                 self._duplicate_ids.check(self._peer_meters.seen)
-            return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
+            progress = list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
+            if self.config.reports_departures and self._stall_detector is not None:
+                self._report_unanswered(self._peer_meters, self._stall_detector)
+            return progress
 
         # Without meters for a ROUTER's peers, all outgoing connections are reported together.
         samples = [status.meter.sample() for status in self._endpoint_statuses if status.meter is not None]
@@ -307,6 +310,17 @@ class PatternSocket:
         self._has_message_since_sample = False
         self.wants_next_message = True
         return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
+
+    def _report_unanswered(self, meters: PeerMeters, detector: StallDetector) -> None:
+        """Tell the machine for how long each peer has not answered on any of its connections."""
+        by_peer: dict[bytes, float] = {}
+        for routing_id, descriptor in meters.connections():
+            unanswered_s = detector.unanswered_s(descriptor)
+            if unanswered_s is not None:
+                by_peer[routing_id] = min(unanswered_s, by_peer.get(routing_id, math.inf))
+        now = time.monotonic()
+        for routing_id, unanswered_s in by_peer.items():
+            self._machine.update_unanswered(now, routing_id, unanswered_s)
 
     def _maintain_connections(self) -> None:
         """Retry rejected connections, close dead ones, and count the messages that were lost with them."""

@@ -117,6 +117,11 @@ class StallDetector:
     def closed(self, descriptor: int) -> None:
         self._connections.pop(descriptor, None)
 
+    def unanswered_s(self, descriptor: int) -> float | None:
+        """Return for how long a connection's host has not answered, or None if the connection has closed."""
+        connection = self._connections.get(descriptor)
+        return None if connection is None else connection.unanswered_s
+
     def sent(self, frames: Frames) -> None:
         """Add a published message to the estimated queue of each stalled subscriber."""
         size_bytes = held_bytes(frames)

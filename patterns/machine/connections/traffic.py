@@ -107,6 +107,10 @@ class PeerMeters:
     def descriptors(self) -> Collection[int]:
         return self._meters.keys()
 
+    def connections(self) -> list[tuple[bytes, int]]:
+        """Return each connection's routing id and descriptor. A peer that has reconnected may have several."""
+        return [(routing_id, descriptor) for descriptor, (routing_id, _) in self._meters.items()]
+
     def sample(self, name: str, peers: Mapping[bytes, bool]) -> Iterator[Progress]:
         """Yield the progress of large messages to and from each peer of the socket called ``name``.
 
