@@ -82,6 +82,8 @@ class _TwoWayHandle(Handle[None]):
 
     def _pop_event(self) -> HubEvent | None:
         """Remove and decode the next event, if there is one. This needs no lock, because ``popleft`` is atomic."""
+        if self._driver.belongs_to_parent:
+            return None  # The caller then waits, which raises ``UsageError``.
         while True:
             try:
                 entry = self._machine.inbox.popleft()

@@ -89,6 +89,8 @@ class Driver(ABC, Generic[Item]):
         self._log_overflow_at = -math.inf
         self._last_call_id = 0
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
+        # This is true in a forked child if a socket binds. The child must not even take the parent's unread items.
+        self.belongs_to_parent = False
         self._abandoned_call_ids: list[int] = []  # These calls were in progress at the fork.
 
     # -- what subclasses implement -------------------------------------------------------------------------------------
@@ -419,11 +421,12 @@ class Driver(ABC, Generic[Item]):
         }
         self._sockets = {}
         self._is_inherited = True
+        self.belongs_to_parent = any(config.bind for config in self._configs.values())
 
     @property
     def _can_reopen(self) -> bool:
         """Whether this is a forked child that may open its own sockets. It cannot bind the parent's endpoints."""
-        return self._is_inherited and not any(config.bind for config in self._configs.values())
+        return self._is_inherited and not self.belongs_to_parent
 
     def _not_open_error(self, advice: str) -> UsageError:
         if self._is_inherited and not self._can_reopen:

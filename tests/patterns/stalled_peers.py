@@ -31,8 +31,10 @@ def from_host(host, endpoint):
     return endpoint.replace("tcp://", f"tcp://{host}:0;")
 
 
-async def connect(kind, endpoint):
+async def connect(kind, endpoint, routing_id=None):
     socket = zmq.asyncio.Context.instance().socket(kind)
+    if routing_id is not None:
+        socket.routing_id = routing_id
     socket.rcvhwm = 10
     socket.rcvbuf = 65536
     monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
@@ -218,6 +220,21 @@ async def hub_does_not_wait_for_a_dead_peer_without_heartbeats(host):
                 await receive(robot, 3500)
 
 
+async def restarted_peer_is_not_silent_because_of_its_old_connection(host):
+    async with patterns.AsyncHub(ANYWHERE, bare_heartbeats=False, pulse=patterns.Pulse(0.2, 1)) as hub:
+        with await connect(zmq.DEALER, from_host(host, hub.endpoint()), b"robot") as robot:
+            await robot.send(b"ready")
+            await hub.wait("robot")
+            power_off(host)
+            await hub.send("robot", b"move")
+            await until(lambda: not hub.peers())
+            with await connect(zmq.DEALER, hub.endpoint(), b"robot") as restarted:
+                await restarted.send(b"ready")
+                await hub.wait("robot")
+                await asyncio.sleep(2)
+                assert hub.peers() == ["robot"]
+
+
 async def pause_has_no_time_limit(host):
     await paused_worker_keeps_its_queue(host, pause_s=65)
 
@@ -241,6 +258,7 @@ SHORT_SCENARIOS = [
     broker_gives_up_a_dead_worker_before_its_time_limit,
     freelance_client_leaves_a_dead_server,
     hub_does_not_wait_for_a_dead_peer_without_heartbeats,
+    restarted_peer_is_not_silent_because_of_its_old_connection,
     frozen_subscriber_is_disconnected_only_at_the_memory_limit,
 ]
 SCENARIOS = {"short": SHORT_SCENARIOS, "long": [pause_has_no_time_limit, only_worker_keeps_its_queue_for_a_minute]}

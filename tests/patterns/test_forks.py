@@ -65,6 +65,14 @@ def check_while_another_thread_waits(request):
     may_leave.set()
     once()
 
+def check_refused(use):
+    try:
+        use()
+    except UsageError as error:
+        assert "create it after the fork" in str(error)
+    else:
+        raise AssertionError
+
 exec(sys.argv[2])
 os._exit(0)
 """
@@ -143,14 +151,36 @@ assert client.request(b"x") == [b"x"]
 """,
     "a server stays with the parent": """
 server = FreelanceServer(AT)
-def serve():
-    try:
-        server.serve(echo)
-    except UsageError as error:
-        assert "create it after the fork" in str(error)
-    else:
-        raise AssertionError
-in_child(serve)
+in_child(lambda: check_refused(lambda: server.serve(echo)))
+""",
+    "a hub's unread events stay with the parent": """
+hub = Hub(AT)
+peer = HubPeer(AT, "rover")
+hub.wait("rover", timeout_s=60.0)
+in_child(lambda: check_refused(hub.receive))
+assert hub.receive() == PeerJoined("rover")
+""",
+    "an asyncio hub's unread events stay with the parent": """
+run = asyncio.new_event_loop().run_until_complete
+hub = run(AsyncHub(AT).__aenter__())
+peer = HubPeer(AT, "rover")
+run(hub.wait("rover", timeout_s=60.0))
+in_child(lambda: check_refused(lambda: asyncio.run(hub.receive())))
+assert run(hub.receive()) == PeerJoined("rover")
+""",
+    "a listening subscriber's unread messages stay with the parent": """
+run = asyncio.new_event_loop().run_until_complete
+context = zmq.Context()
+subscriber = run(AsyncPlainSubscriber("inproc://feed", bind=True, context=context).__aenter__())
+publisher = context.socket(zmq.XPUB)
+publisher.connect("inproc://feed")
+while not publisher.poll(0):
+    run(asyncio.sleep(0.01))
+publisher.send(b"1")
+publisher.send(b"2")
+assert run(subscriber.receive()) == [b"1"]
+in_child(lambda: check_refused(lambda: asyncio.run(subscriber.receive())))
+assert run(subscriber.receive()) == [b"2"]
 """,
 }
 
