@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 import pytest
@@ -189,7 +188,6 @@ async def test_two_live_peers_with_one_routing_id_are_reported(bare_heartbeats, 
         while "have the routing id b'worker'" not in caplog.text:
             await second.send(b"second")
             await hub.receive()
-            await asyncio.sleep(0.05)
 
 
 def test_a_peer_that_is_replaced_before_its_short_first_message_is_read_is_noticed(monkeypatch, caplog):

@@ -71,7 +71,7 @@ class Scene:
         until = time.monotonic() + PATIENCE_S
         while not self._lock.has_leader:
             assert time.monotonic() < until
-            time.sleep(0.0005)
+            time.sleep(0)
         return future
 
     def waiting_for(self, condition: Callable[[], bool], until: float = math.inf) -> Future[bool]:
