@@ -96,3 +96,17 @@ def test_script_sends_its_last_events_unless_it_is_interrupted(start, script, is
     assert ("published events are lost" in errors) == is_interrupted
     if not is_interrupted:
         assert subscriber.communicate(timeout=30)[0] == "all\n"
+
+
+def test_script_that_is_interrupted_during_its_exit_reports_its_unsent_events(start):
+    subscriber = start(SUBSCRIBER.replace("await anext(events)", "await anext(events); print('got', flush=True)"))
+    assert subscriber.stdout.readline() == "ready\n"
+    publisher = start(BLOCKING)
+    assert publisher.stdout.readline() == "published\n"
+    publisher.stdin.close()
+    # A third of the rows take much longer than the script needs to reach its exit.
+    for _ in range(ROWS // 3):
+        assert subscriber.stdout.readline() == "got\n"
+    publisher.send_signal(signal.SIGINT)
+    publisher.wait(10)
+    assert "published events are lost" in publisher.stderr.read()
