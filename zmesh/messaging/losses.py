@@ -26,7 +26,7 @@ from zmesh.messaging.protocol.control_codec import RefusalReport
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode_failure, record_count, split_interleaved
 from zmesh.messaging.protocol.loss_log import ADVICE, Loss, LossCause, LossLog, shortened
 
-logger = logging.getLogger("zmesh.data")
+logger = logging.getLogger("zmesh.messages")
 HANDLED: Final = "handled"
 # Each cause gets at most one warning in this time, so that a flood of losses does not fill the log.
 WARNING_INTERVAL_S: Final = 60.0
