@@ -36,12 +36,13 @@ RESIDUES = {
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
-        " EvictedTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys"
+        " EvictedTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys AbsentSubscribers._topics"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
         " _ContactRecorder DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
         " LinkTicker Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
+        " _Interruption KeptFrames Absence WildcardIndex.patterns"
     ),
     "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",
     "durable pairs": "SequenceNumbers",

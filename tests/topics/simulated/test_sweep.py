@@ -65,3 +65,15 @@ def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
     }
     # A subscriber has no option, a queue, ``newest``, or any ``Overflow`` but ``FAIL``.
     assert len(kinds) >= 0.95 * len(Style) * 2 * (3 + len(Overflow) - 1) * 2
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(497, id="backlogs of two outages stay within a subscriber's limit"),
+        pytest.param(589, id="a publisher's own pause is not blamed on its subscriber"),
+        pytest.param(772, id="repairs of many topics share a limit"),
+    ],
+)
+def test_seed_that_needs_a_rare_combination(seed: int) -> None:
+    assert_holds(TopicsSubject, seed)

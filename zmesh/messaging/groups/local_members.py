@@ -409,6 +409,12 @@ class LocalMembers:
         """Return the option with which an agent has joined exactly this group or pattern. None is the default."""
         return self._overflows.get((group, agent_id))
 
+    def all_drop(self, group: str | None) -> bool:
+        """Whether a group has subscribers, and all of them have chosen to drop messages."""
+        subscriptions = self.subscriptions_to(group).items()
+        choices = [self.overflow_of(agent_id, name) for agent_id, names in subscriptions for name in names]
+        return bool(choices) and all(choice not in (None, Overflow.BLOCK) for choice in choices)
+
     def all(self) -> list[tuple[str, int]]:
         """Return all memberships as (group or pattern, agent id) pairs."""
         return [(group_of(topic) or "", agent_id) for topic, members in self._joined.items() for agent_id in members]

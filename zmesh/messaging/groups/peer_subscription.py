@@ -344,6 +344,7 @@ class TopicFeed:
         "gap",
         "incarnation",
         "is_confirmed",
+        "is_droppable",
         "is_subscribed",
         "node_id",
         "origin",
@@ -370,6 +371,7 @@ class TopicFeed:
         # This is true if the publisher can drop superseded messages for subscribers that use ``newest=True``.
         self.supports_conflation = supports_conflation
         self.is_subscribed = True
+        self.is_droppable = False  # The latest frame was published with ``wait=False``.
         # This describes the latest gap, which may have been closed since.
         self.gap: TopicGap | None = None
         self.node_id = node_id

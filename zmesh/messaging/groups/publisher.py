@@ -60,7 +60,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.replay import PAGE_BYTES, RECORD_BYTES
 from zmesh.messaging.protocol.topic_codec import ArrivalReport, BusyNotice, RetainedRequest, WaitingChoice, Withdrawal
-from zmesh.messaging.protocol.topics import LAG_LIMIT_S, TAIL_WAIT, PastTopic
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MIN_PAUSE_S, TAIL_WAIT, PastTopic
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
@@ -393,7 +393,8 @@ class Publisher:
             if node_id in self.kept.absences:
                 # The request has overtaken the news of the node's return, which restores its position. It asks again.
                 return
-            topic.notify_subscribers(topic.repair(now, node_id, control.position))
+            if not topic.has_full_subscriber(node_id):
+                topic.notify_subscribers(topic.repair(now, node_id, control.position))
             # No repair can help if the missing message exceeds the subscriber's size limit.
             topic.skip_too_large(node_id, control.position)
         elif control.kind is TopicControlKind.UNSUBSCRIBED:
@@ -736,7 +737,9 @@ class Publisher:
         # Topics ask for overdue acknowledgements, and stop waiting for subscribers that lag for too long.
         for node_id, name in self._large.poll_progress():
             self._record_transfer(now, node_id, name)
-        for topic in [topic for topic, at in self._awaiting_acks.items() if at <= now]:
+        for topic, at in [(topic, at) for topic, at in self._awaiting_acks.items() if at <= now]:
+            if now - at > MIN_PAUSE_S:
+                topic.machine.excuse_pause(now, now - at)
             if self.choices.by_node:
                 self._keep_waiting_for_blocking(topic, now)
             topic.notify_subscribers(topic.machine.handle_timeout(now))

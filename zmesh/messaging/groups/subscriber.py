@@ -188,6 +188,7 @@ class Subscriptions:
             # publisher will retransmit it.
             return
 
+        feed.is_droppable = first_group.is_droppable
         if body is not None:
             first_group.payloads[0] = body
             size += len(body)
@@ -395,6 +396,7 @@ class Subscriptions:
             detail=detail or _likely_reason_for_gap(feed, first),
             from_node=node_id,
             group=feed.origin.group,
+            warns=feed.was_forbidden or not (feed.is_droppable or self._members.all_drop(feed.origin.group)),
         )
         for members in self._member_tables(node_id):
             members.report_missed(feed.topic, feed.origin, first, count, feed.was_forbidden)

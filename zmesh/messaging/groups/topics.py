@@ -656,7 +656,7 @@ class PublishedTopic(SendQueue):
             self._parts.awaiting_acks.pop(self, None)
         else:
             self._parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
-            if self.machine.withheld_count:
+            if self.machine.withheld_count and not self.has_full_subscriber(node_id):
                 self.notify_subscribers(self.machine.next_page(now, node_id))
             self.skip_too_large(node_id, position)
         if self._parts.shared_windows.waiting:
@@ -679,7 +679,7 @@ class PublishedTopic(SendQueue):
     def check_soon(self) -> None:
         """Look for subscribers that are behind at the next tick, unless a check is scheduled."""
         if self not in self._parts.awaiting_acks:
-            self._parts.awaiting_acks[self] = 0.0
+            self._parts.awaiting_acks[self] = self._runtime.clock()
             self._runtime.timers.wake(TimerGroup.TOPICS)
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
@@ -748,6 +748,11 @@ class PublishedTopic(SendQueue):
             frame = self.machine.large_frame_at(position)
             if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
+
+    def has_full_subscriber(self, node_id: str) -> bool:
+        """Whether a node has no memory for resent frames at the moment. It requests them again."""
+        throttles = self._parts.throttles
+        return bool(throttles.groups) and throttles.is_full(node_id, self.origin.group)
 
     def drop_frames(self) -> None:
         """Drop the frames that are held for retransmission."""
@@ -868,13 +873,21 @@ class PublishedTopic(SendQueue):
 
     def _full_paths(self) -> list[str]:
         """Return the subscribing nodes whose shared window is full, except those that have chosen to drop."""
-        nodes = (node_id for node_id in self._parts.paths.full if node_id in self.machine.subscribers)
+        # The nodes with a matching pattern become subscribers only with the first frame.
+        is_new = not self.machine.was_published_to and self.origin.group is not None
+        expected = self._parts.patterns.matching(self.origin.group or "") if is_new else []
+        full = self._parts.paths.full
+        nodes = (node_id for node_id in full if node_id in self.machine.subscribers or node_id in expected)
         choices = self._parts.choices
         return [node_id for node_id in nodes if choices.of(node_id, self.origin.group) is not WaitingChoice.DROP]
 
     def _drop_on_crowded_paths(self, now: float, record_groups: list[TopicRecordGroup]) -> None:
         """Keep a frame from the nodes behind a crowded path, as far as the user has chosen not to wait for them."""
-        nodes = [node_id for node_id, subscriber in self.machine.subscribers.items() if subscriber.path.is_crowded(now)]
+        nodes = []
+        for node_id, subscriber in self.machine.subscribers.items():
+            subscriber.path.excuse_if_stalled(now)
+            if subscriber.path.is_crowded:
+                nodes.append(node_id)
         if nodes and _uses_credit(record_groups):
             nodes = self._parts.choices.nodes_with(WaitingChoice.DROP, self.origin.group, nodes)
         for node_id in nodes:

@@ -12,6 +12,7 @@ The PUB socket sends each frame whole, to every subscriber of the topic. A link 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, Final
@@ -30,6 +31,7 @@ from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, RetainedPage, encode, encode_retained
 from zmesh.messaging.protocol.kept_frames import LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.paths import SHARED_WINDOWS
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topic_subscriber import ROOM_WINDOWS
 from zmesh.messaging.runtime import NodeRuntime
@@ -39,6 +41,9 @@ HIGH: Final = int(MessagePriority.HIGH)
 # A published frame starts with its topic name. The name and this many further bytes identify the frame, so they are
 # used to detect duplicate retransmissions.
 FRAME_ID_BYTES: Final = 40
+# The frames of all topics that are in flight over one link may fill this many windows. The shared window stays below
+# that, so only an outage reaches it. The subscriber then asks again.
+MAX_NODE_WINDOWS: Final = SHARED_WINDOWS + 4
 
 
 class UnicastChannel:
@@ -166,12 +171,14 @@ class LargeMessages:
         # - a negative number, for a page of retained messages
         # - the leading bytes, for a retransmission
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
+        self._bytes_by_node: Counter[str] = Counter()
         # This maps each node to the last record number that it had acknowledged when ``poll_progress()`` last ran.
         self._acked: dict[str, int] = {}
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
         """Send a frame, unless it is already in flight. If it cannot be sent now, the subscriber requests it later."""
-        if node_id not in self._away and self._unicast.limits.get(node_id, 0) >= len(frame.body):
+        is_accepted = node_id not in self._away and self._unicast.limits.get(node_id, 0) >= len(frame.body)
+        if is_accepted and self._has_room(self._links.link_to_node(node_id), frame.priority):
             self._send_in_background(node_id, topic, frame.first, frame)
 
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
@@ -182,6 +189,8 @@ class LargeMessages:
         topic's further data queues behind them, unless it is urgent.
         """
         link = self._links.link_to_node(node_id)
+        if not self._has_room(link, priority):
+            return
         fits = len(data) <= min(link.room_for_repairs(), link.max_unchunked_bytes) or link.transport.is_local
         would_overtake = priority < HIGH and (node_id, topic) in self._in_flight
         should_wait = not fits or would_overtake
@@ -195,6 +204,13 @@ class LargeMessages:
             )
         else:
             link.add_repairs([data])
+
+    def _has_room(self, link: Link, priority: int) -> bool:
+        """Whether a frame fits into the limit of all topics. Older nodes have no such limit."""
+        if priority >= HIGH or link.node_id not in self._unicast.sharing_windows:
+            return True
+        waiting_bytes = self._bytes_by_node.get(link.node_id, 0) + link.queued_repair_bytes
+        return waiting_bytes < MAX_NODE_WINDOWS * self._runtime.window_bytes
 
     def send_retained_page(self, node_id: str, topic: bytes, id_prefix: str, page: RetainedPage) -> None:
         """Send a page of retained messages. If it exceeds the node's size limit, send it without its message."""
@@ -220,6 +236,7 @@ class LargeMessages:
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
         if frame_id not in sizes and not is_full:
             sizes[frame_id] = len(frame)
+            self._bytes_by_node[node_id] += len(frame)
             self._runtime.tasks.spawn(self._send_and_await_ack(node_id, topic, frame_id, frame))
 
     async def _send_and_await_ack(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
@@ -230,7 +247,9 @@ class LargeMessages:
                 await link.acknowledged(number)
         finally:
             sizes = self._in_flight[node_id, topic]
-            del sizes[frame_id]
+            self._bytes_by_node[node_id] -= sizes.pop(frame_id)
+            if not self._bytes_by_node[node_id]:
+                del self._bytes_by_node[node_id]
             if not sizes:
                 del self._in_flight[node_id, topic]
 

@@ -151,7 +151,6 @@ class Link(FrameOutbox):
         "_next_record_at_release",
         "_normal_frame_bytes",
         "_optional_records",
-        "_queued_repair_bytes",
         "_received_below_at_release",
         "_reserve",
         "_runtime",
@@ -172,6 +171,7 @@ class Link(FrameOutbox):
         "node_id",
         "pace",
         "query_records",
+        "queued_repair_bytes",
         "remote_incarnation",
         "repairs",
         "send_answer",
@@ -243,7 +243,7 @@ class Link(FrameOutbox):
         # The peer sent its latest control messages at this time, by its own clock.
         self.controls_sent_at_ms = 0
         self.repairs: list[bytes] = []
-        self._queued_repair_bytes = 0
+        self.queued_repair_bytes = 0
 
         self.pace = QueuePace()
         self.transport = runtime.transports.new_transport(
@@ -568,7 +568,7 @@ class Link(FrameOutbox):
     def add_repairs(self, topic_frames: list[bytes]) -> None:
         """Queue published frames to be sent to this peer only."""
         self.repairs += topic_frames
-        self._queued_repair_bytes += sum(map(len, topic_frames))
+        self.queued_repair_bytes += sum(map(len, topic_frames))
         self.schedule_flush()
 
     def _send_repairs(self) -> None:
@@ -579,7 +579,7 @@ class Link(FrameOutbox):
             self.connection.open()
             return
         self.repairs = []
-        self._queued_repair_bytes = 0
+        self.queued_repair_bytes = 0
         batch: list[bytes] = []
         size = 0
         for repair in repairs:
@@ -611,7 +611,7 @@ class Link(FrameOutbox):
 
     def room_for_repairs(self) -> int:
         """How many bytes of retransmitted topic frames still fit into the congestion window."""
-        return self.sending.path_room_bytes - self._uncounted_repair_bytes - self._queued_repair_bytes
+        return self.sending.path_room_bytes - self._uncounted_repair_bytes - self.queued_repair_bytes
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 

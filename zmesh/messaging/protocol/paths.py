@@ -80,22 +80,25 @@ class SubscriberPath:
         """Whether further frames would take too much memory, in this node's send queue or in a blocked subscriber."""
         return self.in_flight_bytes > self._paths.limit_bytes
 
-    def is_crowded(self, now: float) -> bool:
+    @property
+    def is_crowded(self) -> bool:
         """Whether half of the window is in use. The rest is reserved for the topics whose publishers wait."""
-        return 2 * self.room_bytes <= self.window_bytes and self.reports_arrivals and not self.is_stalled(now)
+        return 2 * self.room_bytes <= self.window_bytes and self.reports_arrivals
 
     def is_stalled(self, now: float) -> bool:
         return self.node_id in self._paths.away or now >= max(self.arrived_at, self.progress_at) + self._paths.lag_s
 
+    def excuse_if_stalled(self, now: float) -> None:
+        if self.is_stalled(now):
+            self.excused_bytes = self.in_flight_bytes
+
     def check_window(self, now: float) -> None:
         """Decide whether publishing must wait for this path. It does not wait for a node that is stalled or away."""
-        paths = self._paths
+        self.excuse_if_stalled(now)
         if self.room_bytes <= 0 and self.reports_arrivals:
-            if not self.is_stalled(now):
-                paths.full[self.node_id] = self
-                return
-            self.excused_bytes = self.in_flight_bytes
-        paths.full.pop(self.node_id, None)
+            self._paths.full[self.node_id] = self
+        else:
+            self._paths.full.pop(self.node_id, None)
 
     def remove(self, size: int) -> None:
         """Record that ``size`` bytes are no longer in flight."""

@@ -51,6 +51,8 @@ from zmesh.messaging.protocol.paths import PROMPT_ARRIVAL_S, SubscriberPath, Sub
 # lags because its handlers are stalled. It loses the messages that have left the history.
 
 LAG_LIMIT_S: Final = 5.0
+# A check that is this late shows that the publisher's own event loop was blocked, and could not read any reports.
+MIN_PAUSE_S: Final = 1.0
 # An invited node has this much longer, because it must find and dial the publisher first.
 CONNECT_LIMIT_S: Final = 10.0
 # A subscriber that is behind and silent for this long is sent the topic's position, in a TAIL signal.
@@ -313,7 +315,8 @@ class TopicPublisher:
         """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
         unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
         self._are_all_listening = not unreached
-        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
+        active = self.active()
+        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if node_id in active)
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
         """Record that a subscriber has every message below ``position``. Returns whether all have all messages now.
@@ -680,6 +683,11 @@ class TopicPublisher:
         """Record progress that no position shows: a part of a large frame has arrived, or a busy node is working."""
         if (subscriber := self.subscribers.get(node_id)) is not None:
             subscriber.progress_at = subscriber.path.progress_at = now
+
+    def excuse_pause(self, now: float, pause_s: float) -> None:
+        """Do not blame subscribers for the time in which the publisher could not read their reports."""
+        for node_id, subscriber in self.subscribers.items():
+            self.keep_waiting(min(now, subscriber.progress_at + pause_s), node_id)
 
     def block_for(self, now: float, node_id: str) -> None:
         """Keep waiting for a live subscriber that has chosen that, or wait for it again after its outage."""

@@ -84,6 +84,19 @@ async def test_catching_up_on_a_slow_link_does_not_delay_the_publisher(mesh, top
     subscriber.assert_has(700, topics)
 
 
+@pytest.mark.parametrize("count", [40, 60, 200])
+@directed
+async def test_publisher_that_never_waits_loses_nothing_in_an_outage(mesh, count):
+    source, subscriber = await source_and_subscriber(mesh, LARGER_WINDOW)
+    with slow_link(mesh, 2_000_000):
+        stream = source.publish(2 * count, 60_000, pause_s=24 / count, wait=False)
+        with mesh.partition("b"):
+            await asyncio.sleep(20)
+        await stream
+        await mesh.until(lambda: subscriber.count == 2 * count, 10)
+    subscriber.assert_has(2 * count)
+
+
 @directed
 async def test_slow_handler_sets_the_pace_of_catching_up(mesh):
     source, subscriber = await source_and_subscriber(mesh, LARGER_WINDOW, seconds=0.1)

@@ -91,6 +91,7 @@ async def test_flood_on_many_topics_waits_for_a_slow_link_and_resends_nothing(me
     with slow_link(mesh, 60_000):
         began = mesh.now
         flood = source.publish(count, size, topics=topics)
+        await asyncio.sleep(0.01)
         while not flood.done():
             assert (source.sent - subscriber.count) * size <= SHARED_WINDOW + 2 * WINDOW + size
             await asyncio.sleep(0.5)
@@ -165,13 +166,16 @@ async def test_stalled_handler_continues_with_recent_events(mesh):
 @pytest.mark.parametrize("topics", [1, 30])
 @pytest.mark.parametrize("chooser", ["publisher", "subscriber"])
 @directed
-async def test_stream_that_drops_by_choice_leaves_room_on_a_slow_link(mesh, chooser, topics):
+async def test_stream_that_drops_by_choice_leaves_room_on_a_slow_link(mesh, chooser, topics, caplog):
     source, subscriber = await source_and_subscriber(mesh)
     overflow = Overflow.DROP_OLDEST if chooser == "subscriber" else None
     viewer = await Subscriber().join(mesh.nodes[1], "pictures.*", overflow=overflow)
     camera = Source(source.node, source.agent)
     with slow_link(mesh, 200_000):
-        pictures = camera.publish(1000, 20_000, topics=topics, pause_s=0.03, name="pictures", wait=bool(overflow))
+        await camera.publish(topics, 10, topics=topics, name="pictures", wait=bool(overflow))
+        pictures = camera.publish(
+            1000 - topics, 20_000, topics=topics, pause_s=0.03, name="pictures", wait=bool(overflow)
+        )
         await source.publish(300, 100, pause_s=0.1)
         await pictures
         assert source.longest_wait_s == 0
@@ -180,6 +184,8 @@ async def test_stream_that_drops_by_choice_leaves_room_on_a_slow_link(mesh, choo
         await mesh.until(lambda: viewer.count + viewer.missed == 1000, 30)
     subscriber.assert_has(300)
     assert viewer.count > 150
+    assert "lost" not in caplog.text
+    assert "not arriving" not in caplog.text
 
 
 @pytest.mark.parametrize("topics", [1, 20])

@@ -20,7 +20,7 @@ from zmesh.messaging.groups.backpressure.choices import SubscriberChoices
 from zmesh.messaging.groups.backpressure.wait_warnings import WaitWarnings
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport, ThrottleGrant, ThrottleRequest
-from zmesh.messaging.protocol.topics import LAG_LIMIT_S
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MIN_PAUSE_S
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
@@ -191,6 +191,12 @@ class Throttles:
                     # All topics of a pattern share the room, and each has taken its budget from what there was.
                     self._topics.update_room(throttle.request.group)
 
+    def is_full(self, node_id: str, group: str | None) -> bool:
+        """Whether a node has reported that a subscriber of a group has reached its limit of memory."""
+        return any(
+            node_id == requester and throttle.request.is_full for requester, throttle in self._throttles_of(group)
+        )
+
     def refused_subscriber(self, node_id: str, group: str | None) -> str | None:
         """Return the description of a node's subscriber that gets no throttle, because there is a faster one."""
         for requester, throttle in self._throttles_of(group):
@@ -322,7 +328,10 @@ class Throttles:
 
     def _expire(self, group: str | None, slow: _SlowGroup, now: float) -> None:
         """Drop a group's throttles and busy notices that were not renewed in time."""
+        late_s = now - slow.survey_at
         for (node_id, agent_id), throttle in list(slow.throttles.items()):
+            if late_s > MIN_PAUSE_S:
+                throttle.expires_at += late_s
             if node_id in self._away and throttle.is_granted:
                 throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
             elif node_id not in self._away and self._choices.is_blocking(node_id, agent_id, group):
