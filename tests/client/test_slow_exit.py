@@ -1,6 +1,7 @@
 """A script with a node of its own sends its last events over a slow link, unless Ctrl-C has ended it."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -8,11 +9,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.patterns.test_slow_links import TC
 from tests.tools.programs import ROOT
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
+TC = shutil.which("tc", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") or "tc"
 # At 1 Mbit/s, these rows take longer than any fixed wait of a leaving node.
 ROWS = 180
 SUBSCRIBER = f"""
