@@ -315,8 +315,11 @@ class TopicPublisher:
         """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
         unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
         self._are_all_listening = not unreached
-        active = self.active()
-        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if node_id in active)
+        return tuple(
+            SendRepair(node_id, (data,))
+            for node_id in unreached
+            if not self.subscribers[node_id].lagging and node_id not in self._away
+        )
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
         """Record that a subscriber has every message below ``position``. Returns whether all have all messages now.
