@@ -64,13 +64,14 @@ async def test_a_killed_subscriber_is_no_lost_message(mesh: DirectedMesh, way: s
     assert not a.incidents("lagging_subscriber")
 
 
-@pytest.mark.parametrize(("has_restarted", "lost"), [(False, 1), (True, 0)])
+@pytest.mark.parametrize(("has_restarted", "delivered"), [(False, 1), (True, 0)])
 @directed
-async def test_newest_message_counts_as_lost_when_its_subscriber_returns_without_it(
-    mesh: DirectedMesh, has_restarted: bool, lost: int
+async def test_newest_message_is_not_lost_when_its_subscriber_returns_without_it(
+    mesh: DirectedMesh, has_restarted: bool, delivered: int
 ) -> None:
     a, b = await mesh.node("a"), await mesh.node("b")
-    seven, nine = await a.agent(7), await b.agent(9, handler=lambda _: None)
+    got = []
+    seven, nine = await a.agent(7), await b.agent(9, handler=got.append)
     await b.call(nine.join_group, "lab.door", newest=True)
     with mesh.partition("b"):
         for _ in range(3):
@@ -80,7 +81,9 @@ async def test_newest_message_counts_as_lost_when_its_subscriber_returns_without
         if has_restarted:
             await b.start()
     await mesh.until(lambda: knows(a, b), 10.0)
-    assert a.statistics.lost_peer_lost == lost
+    await asyncio.sleep(5.0)
+    assert len(got) == delivered
+    assert a.statistics.lost_peer_lost == 0
 
 
 @simulated
