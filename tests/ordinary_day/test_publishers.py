@@ -71,7 +71,7 @@ async def test_a_subscriber_of_cameras_that_pauses_delivers_as_much_or_warns(is_
             pictures_after_a_pause(cameras, lambda: stage.call(subscriber.receive)),
         )
     assert len(expected) == CAMERAS * PICTURES
-    if options:
+    if options.get(zmq.RCVHWM) == 0:
         assert (delivered, caplog.messages) == (expected, [])
     else:
         assert delivered == expected or "{zmq.RCVHWM: 0}" in caplog.text
