@@ -416,7 +416,7 @@ class HubMachine(TwoWayMachine):
         return ()
 
     def update_unanswered(self, now: float, routing_id: bytes, unanswered_s: float) -> None:
-        """Let TCP's acknowledgements stand in for the heartbeats of a peer that has none."""
+        """Use TCP's acknowledgements to detect the silence of a peer that sends no heartbeats."""
         member = self._by_routing_id.get(routing_id)
         if member is None or member.has_heartbeats or member.leaves_at is not None:
             return
