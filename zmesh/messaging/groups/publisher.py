@@ -697,8 +697,11 @@ class Publisher:
         else:
             topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
             peers = [node_id for topic in topics for node_id in topic.machine.active()]
+            # Only a node of 0.10 reports on its queue groups, and one before 0.9 would count as a faster subscriber.
+            reporting = self._parts.unicast.supporting_choices
             for name in filter(None, (topic.origin.group for topic in topics)):
-                peers += [node_id for node_id in self._queues.member_nodes(name) if node_id not in self._away]
+                members = self._queues.member_nodes(name)
+                peers += [node_id for node_id in members if node_id in reporting and node_id not in self._away]
         return list(dict.fromkeys([self._runtime.node_id, *peers]))
 
     def publishing_agents(self, group: str) -> list[int]:

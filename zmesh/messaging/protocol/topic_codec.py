@@ -234,6 +234,8 @@ class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
     backlog_bytes: _Number | None
     # This describes the subscriber with the largest backlog, for a warning. Nodes of 0.9 omit it.
     slowest: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)] = ""
+    # A member of one of the group's queue groups keeps up. Nodes of 0.9 omit this too.
+    has_fast_queue: bool = False
 
 
 class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):

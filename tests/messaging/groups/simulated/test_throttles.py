@@ -287,20 +287,46 @@ async def test_a_queue_group_that_keeps_up_is_not_held_back(mesh, places, second
     await mesh.until(lambda: len(shipper.got) == 600, 45)
 
 
+@pytest.mark.parametrize(("places", "pause_s"), [("abc", 0), ("abb", 0.05), ("aba", 0.2), ("aac", 0.05)])
+@directed
+async def test_a_slow_subscriber_beside_a_queue_group_sets_the_pace_at_eight_windows(mesh, places, pause_s):
+    a, b, c = await nodes(mesh, places)
+    reader = await Reader().as_function(b)
+    await Reader(0).as_function(c, "shipping")
+    writer = Writer(a, 300, pause_s=pause_s)
+    await writer.done
+    assert 7 * WINDOW < (writer.sent - len(reader.got)) * ROW_BYTES < 9 * WINDOW
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(300))
+
+
+@directed
+async def test_a_queue_group_on_an_earlier_version_does_not_count_as_faster(mesh):
+    a, b, old = await nodes(mesh, "abc")
+    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
+    reader = await Reader().as_function(b)
+    await Reader(0).as_function(old, "shipping")
+    await Writer(a).done
+    await finished(reader)
+    assert reader.got == ALL_ROWS
+
+
 @pytest.mark.parametrize("seconds", [SLOW_S, 1000])
 @directed
 async def test_a_queue_group_that_is_behind_does_not_count_as_faster(mesh, seconds):
     a, b = await nodes(mesh, "ab")
     await Reader(seconds).as_function(b, "shipping")
     Writer(a, 20)
-    backlogs = []
+    reports = []
     unicast = node_of(a.network).agent_manager.groups.unicast
-    await a.call(unicast.register, BacklogReport, lambda _node, report, _body: backlogs.append(report.backlog_bytes))
+    await a.call(unicast.register, BacklogReport, lambda _node, report, _body: reports.append(report))
     for _ in range(5):
         await asyncio.sleep(0.4)
         await a.call(unicast.send_control, "b", BacklogQuery("rows.0"))
-    await mesh.until(lambda: len(backlogs) == 5, 1)
-    assert (backlogs[0], backlogs[-1]) == (KEEPS_UP, None)
+    await mesh.until(lambda: len(reports) == 5, 1)
+    assert reports[0].has_fast_queue
+    assert not reports[-1].has_fast_queue
 
 
 @directed
@@ -311,6 +337,7 @@ async def test_a_publisher_that_is_its_own_queue_group_does_not_count_as_faster(
     await a.call(agent.join_group, "rows.*", queue="shipping")
     for number in ALL_ROWS:
         await a.call(agent.publish, "rows.0", row(number))
+    assert (ROWS - len(reader.got)) * ROW_BYTES < 3 * WINDOW
     await finished(reader)
     assert reader.got == ALL_ROWS
 

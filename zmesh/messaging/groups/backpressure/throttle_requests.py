@@ -27,7 +27,6 @@ from msgspec import Struct
 
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
-from zmesh.messaging.groups.backpressure.throttles import KEEPS_UP
 from zmesh.messaging.groups.local_members import LocalMembers, group_of
 from zmesh.messaging.groups.memberships import Memberships
 from zmesh.messaging.groups.unicast import UnicastChannel
@@ -238,11 +237,11 @@ class ThrottleRequests:
         is_own = node_id == self._runtime.node_id
         agents = self._members.listeners(query.group, is_own=is_own)
         backlogs = [size for size in map(self._backlog_of, agents) if size is not None]
-        if query.group is not None:
-            queue_members = self._memberships.queue_members(query.group, is_own=is_own)
-            backlogs += [KEEPS_UP for agent_id in queue_members if self._keeps_up_with_queue(agent_id)]
+        queue_members = [] if query.group is None else self._memberships.queue_members(query.group, is_own=is_own)
+        fast_members = [agent_id for agent_id in queue_members if self._keeps_up_with_queue(agent_id)]
         slowest = self._consumers.describe_slowest(agents)[:MAX_DESCRIPTION_LENGTH]
-        self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None), slowest))
+        report = BacklogReport(query.group, min(backlogs, default=None), slowest, has_fast_queue=bool(fast_members))
+        self._unicast.send_control(node_id, report)
 
     def _keeps_up_with_queue(self, agent_id: int) -> bool:
         """Whether a member of a queue group keeps up. Its backlog is no measure, because its mailbox limits that."""

@@ -31,6 +31,8 @@ MAX_SURVEYED_NODES: Final = 32
 # Of two subscribers that are both behind, one counts as faster once it is this many windows ahead. That limits the
 # backlog of the other.
 MAX_LEAD_WINDOWS: Final = 3
+# A subscriber may fall this many windows behind before its throttle delays a queue group that keeps up.
+QUEUE_LEAD_WINDOWS: Final = 8
 # A granted throttle lasts this long while the subscriber's node is unreachable. Otherwise the waiting publisher would
 # resume at full speed, and at once overflow the history from which missed messages are resent.
 MAX_OUTAGE_S: Final = 15.0
@@ -64,13 +66,13 @@ class _Throttle(Struct):
     def is_in_force(self) -> bool:
         return self.is_granted or self.request.is_full
 
-    def renew_room(self, allowance_bytes: int, window_bytes: int) -> None:
-        """Add the allowance of the latest request. Whatever that is, the backlog may grow to a whole window."""
+    def renew_room(self, allowance_bytes: int, window_bytes: int, free_bytes: int) -> None:
+        """Add the allowance of the latest request. Whatever that is, the backlog may grow to ``free_bytes``."""
         room_bytes = self.room_bytes + allowance_bytes if self.is_granted else 0
         if self.request.is_full:
             room_bytes = min(room_bytes, allowance_bytes)
-        elif self.request.backlog_bytes < window_bytes:
-            room_bytes = max(room_bytes, window_bytes - self.request.backlog_bytes)
+        elif self.request.backlog_bytes < free_bytes:
+            room_bytes = max(room_bytes, free_bytes - self.request.backlog_bytes)
         self.room_bytes = min(room_bytes, window_bytes)
 
 
@@ -81,6 +83,8 @@ class BacklogSurvey:
         # A backlog is None if the node has not answered yet, or if all its subscribers have stopped or are configured
         # to drop messages.
         self.backlogs: dict[str, int | None] = {}
+        # On these nodes, a member of one of the group's queue groups keeps up.
+        self.fast_queue_nodes: set[str] = set()
         # These nodes have yet to answer the first round. Nothing is granted before they do, or the next round begins.
         self.awaited: dict[str, None] = {}
         self._rounds = 0
@@ -88,6 +92,7 @@ class BacklogSurvey:
     def begin_round(self, nodes: list[str], can_answer: Container[str], busy: Container[str]) -> list[str]:
         """Return which of the receiving ``nodes`` to ask. Their earlier answers stay valid until new ones arrive."""
         self.backlogs = {node_id: self.backlogs.get(node_id) for node_id in nodes}
+        self.fast_queue_nodes.intersection_update(nodes)
         for node_id in nodes:
             if node_id not in can_answer:
                 # A node before version 0.9 cannot answer, so it counts as faster.
@@ -95,6 +100,14 @@ class BacklogSurvey:
         sample = self._sample(nodes, busy)
         self._rounds += 1
         return [node_id for node_id in sample if node_id in can_answer]
+
+    def record(self, node_id: str, report: BacklogReport) -> None:
+        self.backlogs[node_id] = report.backlog_bytes
+        self.awaited.pop(node_id, None)
+        if report.has_fast_queue:
+            self.fast_queue_nodes.add(node_id)
+        else:
+            self.fast_queue_nodes.discard(node_id)
 
     def _sample(self, nodes: list[str], busy: Container[str]) -> list[str]:
         if len(nodes) <= MAX_SURVEYED_NODES:
@@ -128,7 +141,8 @@ class Throttles:
     and expires if the progress stops.
 
     A throttle is granted only while it holds back no faster subscriber. To find those, the publisher *surveys* the
-    backlogs on the receiving nodes.
+    backlogs on the receiving nodes. A queue group that keeps up prevents no grant, but lets the backlog grow to
+    ``QUEUE_LEAD_WINDOWS``.
 
     The throttle of an agent at its limit of memory needs no grant. Its node ends it if it skips the agent.
 
@@ -232,7 +246,9 @@ class Throttles:
         throttle.request = request
         throttle.requested_at = self._runtime.clock()
         throttle.expires_at = throttle.requested_at + self._lifetime_s
-        throttle.renew_room(request.allowance_bytes, self._runtime.window_bytes)
+        window_bytes = self._runtime.window_bytes
+        free_windows = QUEUE_LEAD_WINDOWS if slow.survey.fast_queue_nodes else 1
+        throttle.renew_room(request.allowance_bytes, window_bytes, free_bytes=free_windows * window_bytes)
         if throttle.is_granted:
             self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
         else:
@@ -273,8 +289,7 @@ class Throttles:
         self.wait_warnings.receive_report(node_id, report)
         slow = self.groups.get(report.group)
         if slow is not None and node_id in slow.survey.backlogs:
-            slow.survey.backlogs[node_id] = report.backlog_bytes
-            slow.survey.awaited.pop(node_id, None)
+            slow.survey.record(node_id, report)
             self._update_grants(report.group, slow)
 
     def _update_grants(self, group: str | None, slow: _SlowGroup) -> None:
