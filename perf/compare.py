@@ -25,7 +25,12 @@ For the three other suites and ``--rate``, ``--json`` writes the rows of one inv
   time. nats-py has no plain ``def`` subscribers, so ``typed-def`` is compared with its typed subscriber that awaits.
 - ``--rate N ...``: the cases of ``latency.py --rate``, which measure the latency and the CPU time in all processes of
   evenly paced 64 B messages. zmesh and pyzmq use CURVE, Zenoh uses TLS, and nats-py and its server no encryption.
-  ``--rate 100 1000 10000 --runs 1`` takes a little over two minutes.
+  A run lasts 2 s, and up to 15 s below 75 per second. The output ends with the highest rate at which each system had
+  a p99 of at most 10 ms in every run. With one ``--case``, ``--draw STEM`` plots the p99 and the CPU time against the
+  rate. ``--rate 10 100 1000 10000 20000 50000 100000 --case send --runs 1`` takes a little over two minutes.
+
+``--stored FILE ...`` measures nothing. It merges the files that ``--rate`` has written with ``--json``, prints the
+highest rates, and draws the plot with ``--draw``.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ from typing import Any
 
 import zmq
 from cliffs import TOTAL, Pair, nodes
-from harness import paced, runner
+from harness import paced, rate_chart, runner
 from harness.cliff_sides import COMPARED, OVER_CURVE
 from harness.compare_page import CASES, COUNTS, IN_FLIGHT, LARGE_BYTES, SYSTEMS, Case, draw, page, put_into
 from harness.launcher import CURVE, TCP, TLS, UNIX, Job, SideFailed, measure_client
@@ -205,6 +210,8 @@ CPU_GOALS = (
 CPU_SCALE = 5  # A burst is this many times as long as one of ``cliffs.py``.
 PACED_TRANSPORTS = {OURS: CURVE, "pyzmq": CURVE, "nats-py": TCP, "eclipse-zenoh": TLS}
 PACED_PACKAGES = ("nats-py", "eclipse-zenoh")
+# A run at this rate has 150 messages, so that its p99 is not its maximum. Runs at lower rates last longer.
+PACED_MIN_RATE = 75
 PACED_GOALS = (
     *(Goal(f"10000/{name}", "p99_us", "", at_most=5000) for name in ("send", "agents", "topic")),
     *(Goal(f"10000/{name}", "p99_us", "tcp,nats-py", at_most=3) for name in ("send", "agents", "topic")),
@@ -247,12 +254,14 @@ def measure_cpu(results: Results, scale: float, loop: str) -> None:
 def _measure_paced(job: Job, rates: list[int], identity: str, contender: Contender) -> list[Measured]:
     transport = PACED_TRANSPORTS[contender.system]
     server_key = identity if transport == TLS else ""
-    return paced.measure_locally(contender.system, replace(job, transport=transport, server_key=server_key), rates)
+    job = replace(job, transport=transport, server_key=server_key)
+    return paced.measure_locally(contender.system, job, rates, PACED_MIN_RATE)
 
 
 def run_paced(options: argparse.Namespace) -> int:
     """Measure ``--rate``. Its contenders name no transport, because CURVE is also compared with no encryption."""
     results = Results(PACED_GOALS, options)
+    rows: list[Row] = []
     packages = [package for package in PACED_PACKAGES if not options.rival or package in options.rival]
     for package in packages:
         install(package)
@@ -263,7 +272,43 @@ def run_paced(options: argparse.Namespace) -> int:
             job = Job("", pattern=name, loop=loop_names(options.loop)[0], duration_s=paced.DURATION_S * options.scale)
             cases = [f"{rate}/{name}" for rate in rates]
             results.measure_together(cases, systems, partial(_measure_paced, job, rates, identity))
-    return results.finish()
+            rows += [row for case in cases for row in results.rows(case)]
+    return results.finish() or summarize_rates(rows, options.draw)
+
+
+def summarize_rates(rows: Iterable[Row], stem: Path | None) -> int:
+    """Print each system's highest rate within the latency limit, and draw the plot if ``stem`` is given."""
+    by_traffic = rate_chart.curves_of(rows)
+    for traffic, curves in by_traffic.items():
+        print(f"\n{traffic}: highest measured rate with a p99 of at most {rate_chart.LIMIT_US // 1000} ms in every run")
+        for curve in curves:
+            print(f"  {curve.system:14}", f"{curve.highest_rate:,} per second" if curve.highest_rate else "none")
+    if stem:
+        if len(by_traffic) != 1:
+            sys.exit(f"--draw plots one case; choose it with --case: {', '.join(by_traffic)}")
+        ((traffic, curves),) = by_traffic.items()
+        Path(f"{stem}.svg").write_text(rate_chart.as_svg(curves, paced.TRAFFIC[traffic].title), encoding="utf-8")
+    return 0
+
+
+def stored_rows(path: str) -> list[Row]:
+    """Parse an argument that names a file which ``--rate`` has written with ``--json``."""
+    try:
+        rows = [Row(**row) for row in json.loads(Path(path).read_text(encoding="utf-8"))]
+    except OSError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    except (ValueError, TypeError):
+        rows = []
+    if not rows or not all(row.case.partition("/")[0].isdigit() and "," in row.variant for row in rows):
+        raise argparse.ArgumentTypeError(f"{path} has no results of --rate; write them with --rate N --json FILE")
+    return rows
+
+
+def run_stored(options: argparse.Namespace) -> int:
+    rows = [row for stored in options.stored for row in stored if runner.is_selected(row.case, options.case)]
+    if not rows:
+        sys.exit(f"no stored case ends in {' or '.join(map(repr, options.case))}")
+    return summarize_rates(rows, options.draw)
 
 
 def run_suite(options: argparse.Namespace) -> int:
@@ -285,13 +330,20 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser = runner.benchmark_parser(__doc__, least_runs=0)
     runner.add_choices(parser, "--rival", [*PACKAGES, "none"], "libraries besides pyzmq (default: all)")
     parser.add_argument("--write", type=Path, metavar="FILE", help="put the tables into the page FILE")
-    parser.add_argument("--draw", type=Path, metavar="STEM", help="draw the chart to STEM.svg")
+    parser.add_argument("--draw", type=runner.file_to_write, metavar="STEM", help="draw the chart to STEM.svg")
     parser.add_argument("--suite", choices=["sizes", "transports", "cpu"], help="run these cases instead")
     parser.add_argument("--kind", choices=list(SIZE_KINDS), help="with --suite sizes, run only cases of this kind")
     parser.add_argument("--rate", type=runner.at_least(1), nargs="+", metavar="N", help="send N per second instead")
+    parser.add_argument("--stored", type=stored_rows, nargs="+", metavar="FILE", help="use these results of --rate")
     options = parser.parse_args(argv)
-    if options.rate and (options.suite or options.write or options.draw or not options.runs):
-        parser.error("--rate cannot be combined with --suite, --write, --draw or --runs 0")
+    if options.stored and (options.rate or options.suite or options.rival or options.write or options.json):
+        parser.error("--stored cannot be combined with --rate, --suite, --rival, --write or --json")
+    if options.rate and (options.suite or options.write or not options.runs):
+        parser.error("--rate cannot be combined with --suite, --write or --runs 0")
+    if options.rate and options.draw:
+        cases = itertools.product(options.rate, paced.TRAFFIC)
+        if len({name for rate, name in cases if runner.is_selected(f"{rate}/{name}", options.case)}) != 1:
+            parser.error(f"--draw plots one case; choose it with --case: {', '.join(paced.TRAFFIC)}")
     if options.rate and not set(options.rival) <= {*PACED_PACKAGES, "none"}:
         parser.error(f"with --rate, --rival must be {', '.join(PACED_PACKAGES)} or none")
     if options.suite and (options.rival or options.write or options.draw or not options.runs):
@@ -322,6 +374,8 @@ def measure(options: argparse.Namespace, records: Records) -> None:
 
 def main(argv: list[str]) -> int:
     options = parse(argv)
+    if options.stored:
+        return run_stored(options)
     if options.rate:
         return run_paced(options)
     if options.suite:

@@ -81,6 +81,9 @@ LEAD_NS = 5_000_000  # The first message is due this long after the timer is cre
 GIVE_UP_NS = 1_000_000_000  # A sender that cannot keep up stops this long after its last message was due.
 MAX_BURST = 1000  # A late sender checks its time limit after this many messages.
 LOOP_RESOLUTION_S = 0.001
+# A tick costs 10 to 30 µs of CPU time, so more frequent ones would occupy most of a core. Above 10,000 per second, a
+# tick sends all messages that are due, and a latency includes the wait for that tick.
+MIN_TICK_NS = 100_000
 # A sender waits this long before it reports, so that the script does not take a core from the last messages.
 SETTLE_S = 0.05
 TFD_TIMER_ABSTIME = 1
@@ -90,7 +93,7 @@ Send = Callable[[int, int], Awaitable[object]]
 
 
 def open_timer(timetable: Timetable) -> int | None:
-    """Return a timerfd that becomes readable whenever a message is due, or None if the system has none."""
+    """Return a timerfd that becomes readable at each tick, or None if the system has none."""
     if IS_WINDOWS:
         return None
     libc = ctypes.CDLL(None)
@@ -99,7 +102,8 @@ def open_timer(timetable: Timetable) -> int | None:
     descriptor: int = libc.timerfd_create(time.CLOCK_MONOTONIC, 0)
     if descriptor < 0:
         return None
-    times = (ctypes.c_long * 4)(*divmod(int(timetable.interval_ns), 10**9), *divmod(int(timetable.start_ns), 10**9))
+    tick_ns = max(MIN_TICK_NS, int(timetable.interval_ns))
+    times = (ctypes.c_long * 4)(*divmod(tick_ns, 10**9), *divmod(int(timetable.start_ns), 10**9))
     libc.timerfd_settime(descriptor, TFD_TIMER_ABSTIME, times, None)
     return descriptor
 
@@ -144,7 +148,7 @@ def _ticking(timetable: Timetable, is_blocking: bool) -> Iterator[Callable[[int]
 
 
 async def pace(send: Send, run: int, rate: int, count: int, *, is_blocking: bool = False) -> Values:
-    """Send each of ``count`` messages when it is due. A blocking library is spared the cost of the event loop."""
+    """Send each of ``count`` messages when it is due. With ``is_blocking``, wait without the event loop."""
     cpu_before_s = time.process_time()
     start_ns = time.monotonic_ns() + LEAD_NS
     interval_ns = max(1, 10**9 // rate)
@@ -246,6 +250,12 @@ WARMUP_RATE = 2000
 WARMUP_MESSAGES = 200
 IDLE_SAMPLE_S = 0.3
 CLOCK_PROBES = 20
+MAX_STRETCH = 7.5  # A run at a low rate is at most this many times as long as the others.
+
+
+def message_count(rate: int, duration_s: float, min_rate: int) -> int:
+    """Return the size of a run. Below ``min_rate``, the run is stretched to get as many samples as at that rate."""
+    return max(1, round(min(max(rate, min_rate), rate * MAX_STRETCH) * duration_s))
 
 
 class ClockOffset(NamedTuple):
@@ -294,8 +304,8 @@ class PacedPair(ABC):
     async def clock_offset(self) -> ClockOffset:
         """Compare the receiver's clock with the sender's."""
 
-    async def measure(self, rates: Sequence[int], duration_s: float) -> list[Measured]:
-        """Warm up, and return the results of one run at each rate."""
+    async def measure(self, rates: Sequence[int], duration_s: float, min_rate: int = 0) -> list[Measured]:
+        """Warm up, and return the results of one run at each rate. See ``message_count`` for ``min_rate``."""
         await self._warm_up()
         ticks = await self._ticks()
         await asyncio.sleep(IDLE_SAMPLE_S)
@@ -303,7 +313,7 @@ class PacedPair(ABC):
         results: list[Measured] = []
         for rate in rates:
             ticks = await self._ticks()
-            measured = await self._run(rate, max(1, round(rate * duration_s)))
+            measured = await self._run(rate, message_count(rate, duration_s, min_rate))
             if not measured:
                 raise SideFailed(f"no message arrived at {rate:,} per second")
             stolen = max(map(CpuTicks.stolen_percent_since, await self._ticks(), ticks))
@@ -372,7 +382,7 @@ ROLES = {
 }
 
 
-def measure_locally(system: str, job: Job, rates: Sequence[int]) -> list[Measured]:
+def measure_locally(system: str, job: Job, rates: Sequence[int], min_rate: int = 0) -> list[Measured]:
     """Start a system's processes for the traffic ``job.pattern``, and measure each rate for ``job.duration_s``.
 
     Do not call this inside ``forking``, whose frozen heap would hide the pauses of the garbage collector.
@@ -389,4 +399,5 @@ def measure_locally(system: str, job: Job, rates: Sequence[int]) -> list[Measure
         # ``asyncio.run`` would postpone Ctrl-C while this process blocks on a pipe.
         loop = asyncio.new_event_loop()
         stack.callback(loop.close)
-        return loop.run_until_complete(LocalPacedPair(sender, receiver, broker_pids).measure(rates, job.duration_s))
+        pair = LocalPacedPair(sender, receiver, broker_pids)
+        return loop.run_until_complete(pair.measure(rates, job.duration_s, min_rate))

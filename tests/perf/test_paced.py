@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -60,6 +61,34 @@ def test_no_message_is_sent_early(monkeypatch: pytest.MonkeyPatch, has_timerfd: 
     report = asyncio.run(paced.pace(send, 0, 1000, 20, is_blocking=is_blocking))
     assert list(sent_ns) == list(range(20))
     assert all(at_ns >= report["timetable"].start_ns + number * MS for number, at_ns in sent_ns.items())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has timerfd")
+@pytest.mark.parametrize(("rate", "tick_ns"), [(10, 100 * MS), (10_000, 100_000), (100_000, 100_000)])
+def test_the_timer_ticks_at_most_10_000_times_per_second(rate: int, tick_ns: int) -> None:
+    descriptor = paced.open_timer(Timetable(time.monotonic_ns() + 1000 * MS, 10**9 // rate))
+    assert descriptor is not None
+    try:
+        assert f"it_interval: (0, {tick_ns})" in Path(f"/proc/self/fdinfo/{descriptor}").read_text()
+    finally:
+        os.close(descriptor)
+
+
+def test_a_sender_that_falls_behind_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    delays_ns = []
+    real_ns = time.monotonic_ns
+    monkeypatch.setattr(time, "monotonic_ns", lambda: real_ns() + sum(delays_ns))
+
+    async def send_slowly(_run: int, _number: int) -> None:
+        delays_ns.append(10 * MS)
+
+    assert 0 < asyncio.run(paced.pace(send_slowly, 0, 100_000, 200_000))["sent"] < 3 * paced.MAX_BURST
+
+
+@pytest.mark.parametrize(("rate", "count"), [(1, 15), (10, 150), (50, 150), (100, 200), (100_000, 200_000)])
+def test_a_run_at_a_low_rate_is_stretched_within_a_limit(rate: int, count: int) -> None:
+    assert paced.message_count(rate, 2, min_rate=75) == count
+    assert paced.message_count(rate, 2, min_rate=0) == 2 * rate
 
 
 class SkewedPair(PacedPair):
