@@ -14,7 +14,8 @@ Run: ``python perf/functions.py``. The other systems are downloaded into ``build
 For each system, one process serves ``shorten(text: str, max_chars: int) -> Summary``, and another calls it for one
 second. All systems use TLS on loopback and the same event loop, validate arguments and results, and set deadlines.
 
-- zmesh: ``network.remote(shorten)`` without options. A plain ``def`` has 32 threads. Unix sockets are measured too.
+- zmesh: ``network.remote(shorten)`` without options. A plain ``def`` has 32 threads.
+  It is also measured with CURVE, which is its default between machines, and with Unix sockets.
 - FastAPI: pydantic models, and one uvicorn worker with httptools and no access log. A plain ``def`` has 40 threads.
   Each calling task has an httpx client with an open connection, and the results include the time spent in httpx.
 - NATS: ``nats.micro`` with msgspec and MessagePack, for ``async def`` only. nats-server is a third process.
@@ -31,7 +32,7 @@ from functools import partial
 from harness import runner
 from harness.functions_ours import ACTOR_CASES, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, READ_ONLY, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
-from harness.launcher import RUN_S, TLS, UNIX, Group, Job, measure_client
+from harness.launcher import CURVE, RUN_S, TLS, UNIX, Group, Job, measure_client
 from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, run_script
 from harness.servers import install, made_identity, server_of
 
@@ -86,7 +87,8 @@ def compare(results: Results, options: argparse.Namespace) -> None:
     print("", *(", ".join(map(install, LIBRARIES_OF[rival])) for rival in rivals), sep="\n")
     with made_identity() if rivals else nullcontext("") as identity:
         for form in (ASYNC, PLAIN):
-            systems = [(OURS, TLS), *((rival, TLS) for rival in rivals if form in FORMS[rival]), (OURS, UNIX)]
+            supported = [(rival, TLS) for rival in rivals if form in FORMS[rival]]
+            systems = [(OURS, TLS), (OURS, CURVE), *supported, (OURS, UNIX)]
             contenders = [
                 Contender(system, f"{system},{transport},{loop}", loop=loop, transport=transport)
                 for system, transport in systems

@@ -20,6 +20,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 import latency
 import membership
+import three_machines
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 360  # Only a hung script reaches this timeout.
@@ -111,8 +112,12 @@ def test_latency_is_measured_at_a_steady_rate(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
-def test_systems_are_compared_at_several_steady_rates(rows_of: Any) -> None:
-    rows = rows_of("compare.py", "--rate", 100, 500, "--case", "topic", "--scale", 0.02, "--rival", "none")
+def test_systems_are_compared_at_several_steady_rates(rows_of: Any, tmp_path: Path) -> None:
+    options = ("--case", "topic", "--scale", 0.02, "--rival", "none", "--draw", tmp_path / "plot")
+    rows = rows_of("compare.py", "--rate", 100, 500, *options)
+    run("compare.py", "--stored", tmp_path / "rows", "--draw", tmp_path / "again")
+    assert ">pyzmq (CURVE)<" in (tmp_path / "plot.svg").read_text()
+    assert (tmp_path / "again.svg").read_text() == (tmp_path / "plot.svg").read_text()
     assert {row["case"] for row in rows} == {"100/topic", "500/topic"}
     assert ratios_in(rows, "cpu_us_total") == {"curve,zmesh / curve,pyzmq"}
 
@@ -239,6 +244,28 @@ def test_cliffs_measures_the_last_release_too(rows_of: Any, tmp_path: Path) -> N
 def test_functions_reports_the_metric_of_each_case(rows_of: Any, case: str, metric: str) -> None:
     rows = rows_of("functions.py", "--case", case, "--rival", "none", "--scale", 0.001, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0
+
+
+@pytest.mark.slow
+def test_functions_are_measured_over_each_transport(rows_of: Any) -> None:
+    rows = rows_of("functions.py", "--case", "async-def/1", "--rival", "none", "--scale", 0.001, "--loop", "asyncio")
+    measured = {row["variant"] for row in rows if row["value"] > 0}
+    assert measured == {"zmesh,tls,asyncio", "zmesh,curve,asyncio", "zmesh,unix,asyncio"}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("namespaces")
+def test_three_machines_report_their_idle_cost_and_each_consistency_level(rows_of: Any) -> None:
+    rows = rows_of("three_machines.py", "--scale", 0.02, "--loop", "asyncio")
+    idle = {row["case"] for row in rows if row["metric"] == "wakeups_per_second" and row["value"] > 0}
+    assert idle == {f"{phase}/idle" for phase in ("fresh", "used-state", "used-lock", "holds-lock")}
+    seen = {row["case"] for row in rows if row["metric"] == "seen_p50_us" and row["value"] > 0}
+    assert seen == {f"{level}/sync-state" for level in ("eventual", "causal", "quorum", "strong")}
+
+
+def test_a_value_that_a_watch_skips_counts_as_seen_with_the_next_one() -> None:
+    sightings = [(0, 5), (1, 13), (3, 34), (3, 38), (4, 42)]
+    assert list(three_machines.delays_until_seen([10, 20, 30, 40], sightings)) == [3, 14, 4, 2]
 
 
 @pytest.mark.slow
