@@ -130,7 +130,7 @@ class _Subscriber(Struct):
     tail_at: float  # The next TAIL signal is due at this time, unless the node catches up.
     tail_wait_s: float = TAIL_WAIT.first_s
     lagging: bool = False  # Publishing no longer waits for the node.
-    has_skipped: bool = False  # The node was told that messages are gone, and has reported no position since.
+    gone_below: int = 0  # The position of the last GONE signal, or 0 if the node has reported progress since.
     is_listening: bool = True  # If false, the publish socket misses the node, so it gets a copy of each frame.
     is_by_pattern: bool = False  # The node subscribed by a pattern, and may not know that this topic exists.
     is_invited: bool = False  # The node has not subscribed yet, but its registry record says that it may.
@@ -348,7 +348,8 @@ class TopicPublisher:
             subscriber.position = position
             subscriber.progress_at = now
             subscriber.full_since = None
-            subscriber.has_skipped = subscriber.is_invited = False
+            subscriber.gone_below = 0
+            subscriber.is_invited = False
             subscriber.tail_wait_s = wait_s
             subscriber.tail_at = now + wait_s
             if subscriber.lagging:
@@ -526,7 +527,7 @@ class TopicPublisher:
         self._stop_withholding(subscriber)
         frames = tuple(held.data for held in available if held.first >= position)
         if oldest > position:
-            subscriber.has_skipped = True
+            subscriber.gone_below = oldest
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
 
@@ -583,9 +584,11 @@ class TopicPublisher:
         self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
     ) -> Sequence[HeldFrame]:
         """Return the part of the history from which this subscriber may be repaired."""
-        if subscriber.lagging and subscriber.has_skipped:
-            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
-            # the history only if a few of them close its gap completely.
+        # A repair is lost if its connection breaks, as is common at the end of an outage. A request for messages that
+        # were declared gone shows only that, and says nothing about the node's speed.
+        if subscriber.is_skipped and 0 < subscriber.gone_below <= position:
+            # This node has lost messages and is still stalled, so it would drop most of a large repair. It gets frames
+            # from the history only if a few of them close its gap completely.
             recent = history[-MAX_LATE_FRAMES:]
             missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
             if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:

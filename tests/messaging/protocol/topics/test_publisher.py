@@ -138,15 +138,33 @@ def test_frames_that_are_not_held_any_more_are_reported_as_gone(publisher: Topic
 )
 def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames, size, kept, is_repaired) -> None:
     publisher.subscribe(0.0, "a")
-    history = [HeldFrame(1 + number, 1, bytes([number]) * size, 0.0) for number in range(frames)]
+    publish(publisher)
+    history = [HeldFrame(2 + number, 1, bytes([number]) * size, 0.0) for number in range(frames)]
     for frame in history:
         publish(publisher, 1, frame.data)
     assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
     whole = (SendRepair("a", tuple(frame.data for frame in history)),)
-    gone = (NotifySubscriber("a", PublisherSignal.GONE, 1 + frames), SendRepair("a", ()))
-    assert publisher.receive_repair_request(20.0, "a", 1, history) == whole
-    assert publisher.receive_repair_request(20.0, "a", 1) == gone
-    assert publisher.receive_repair_request(20.0, "a", 1, history[-kept:]) == (whole if is_repaired else gone)
+    first_answer = (NotifySubscriber("a", PublisherSignal.GONE, 2), *whole)
+    assert publisher.receive_repair_request(20.0, "a", 1, history) == first_answer
+    # The answer was lost, so the same request gets the same answer.
+    assert publisher.receive_repair_request(20.5, "a", 1, history) == first_answer
+    gone = (NotifySubscriber("a", PublisherSignal.GONE, 2 + frames), SendRepair("a", ()))
+    assert publisher.receive_repair_request(21.0, "a", 2, history[-kept:]) == (whole if is_repaired else gone)
+
+
+def test_a_subscriber_in_an_outage_gets_the_history_again_if_only_the_gone_signal_has_arrived() -> None:
+    publisher = TopicPublisher(WINDOW, away=["a"])
+    publisher.subscribe(0.0, "a")
+    publish(publisher)
+    history = [HeldFrame(2 + number, 1, bytes([number]), 0.0) for number in range(100)]
+    for frame in history:
+        publish(publisher, 1, frame.data)
+    assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
+    publisher.drop_frames()
+    whole = SendRepair("a", tuple(frame.data for frame in history))
+    gone = NotifySubscriber("a", PublisherSignal.GONE, 2)
+    assert publisher.receive_repair_request(20.0, "a", 1, history) == (gone, whole)
+    assert publisher.receive_repair_request(21.0, "a", 2, history) == (whole,)
 
 
 def test_where_nothing_is_held_everything_is_gone(publisher: TopicPublisher) -> None:

@@ -1,0 +1,93 @@
+"""What an outage loses depends on the documented limits alone, and not on the moments at which it begins and ends.
+
+At some shifts, the first repair after an outage is sent on a connection that is about to time out, and is lost.
+"""
+
+import asyncio
+import random
+from functools import partial
+
+import pytest
+
+from tests.messaging.groups.simulated.test_short_outages import listening
+from tests.support import directed as support
+from tests.support.real_meshes import node_of
+from zmesh.messaging.groups.broadcast_topic import HISTORY_BYTES
+
+directed = partial(support.directed, longest_s=400)
+# Within this time after an outage, the repair has arrived.
+RECOVERY_S = 4
+# A repair leaves out no event that is younger than this, whatever its ttl.
+MIN_TTL_S = 5
+
+
+class ShiftedOutage:
+    """Sends ``count`` numbers from before an outage of node b until about its end, at seeded times."""
+
+    def __init__(self, mesh, seed, count):
+        self.rng = random.Random(seed)
+        self._mesh = mesh
+        self._count = count
+        self._sent_at = []
+
+    async def run(self, send, outage_s):
+        lead_s = self.rng.uniform(0.1, 1.5)
+        outage_s *= self.rng.uniform(1, 1.2)
+        duration_s = lead_s + outage_s + self.rng.uniform(-0.5, 1)
+        await asyncio.sleep(self.rng.uniform(0, 2))
+        self._lost_before = self._lost
+        sending = self._mesh.nodes[0].call(self._stream, send, duration_s)
+        await asyncio.sleep(lead_s)
+        with self._mesh.partition("b"):
+            await asyncio.sleep(outage_s)
+        self._recovered_at = self._mesh.now + RECOVERY_S
+        await sending
+        await asyncio.sleep(2 * RECOVERY_S)
+
+    async def _stream(self, send, duration_s):
+        for number in range(self._count):
+            await send(b"%4d" % number)
+            self._sent_at.append(self._mesh.now)
+            await asyncio.sleep(duration_s / self._count)
+
+    @property
+    def _lost(self):
+        return self._mesh.nodes[1].statistics.lost_topic_gap
+
+    def younger_than(self, age_s):
+        return [number for number, at in enumerate(self._sent_at) if self._recovered_at - at < age_s]
+
+    def check(self, got, required):
+        """The required numbers have arrived, once and in order, and all others have arrived or were counted."""
+        assert got == sorted(set(got))
+        assert [number for number in required if number not in got] == []
+        assert len(got) + self._lost - self._lost_before == self._count
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("revision", [9, None])
+@directed
+async def test_an_outage_loses_only_expired_events(mesh, revision, seed):
+    # The subscriber lags before it is declared dead. Nothing is then kept for a node of revision 9.
+    a, _, got = await listening(mesh, preset="wan")
+    b = mesh.nodes[1]
+    if revision is not None:
+        await b.call(node_of(b.network).own_record.change, protocol_revision=revision)
+        await asyncio.sleep(1)
+    topic = await a.call(a.network.topic, "readings", bytes)
+    outage = ShiftedOutage(mesh, seed, count=80)
+    ttl_s = outage.rng.uniform(1, 7)
+    await outage.run(partial(topic.publish, retain=True, ttl_s=ttl_s), outage_s=8)
+    outage.check(got, outage.younger_than(max(ttl_s, MIN_TTL_S)))
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(24))
+@directed
+async def test_an_outage_loses_only_the_broadcasts_that_exceed_the_history(mesh, seed):
+    _, sender, got = await listening(mesh)
+    padding = bytes(15_000)
+    outage = ShiftedOutage(mesh, seed, count=400)
+    await outage.run(lambda payload: sender.broadcast(padding + payload), outage_s=8)
+    outage.check(got, range(400 - HISTORY_BYTES // 15_100, 400))
