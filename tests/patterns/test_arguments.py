@@ -214,7 +214,7 @@ def test_a_context_creates_sockets_of_its_own_class() -> None:
 @pytest.mark.parametrize("name", ["SharedClient", "Json", "PeerMessage", "Changed", "Published"])
 def test_a_subclass_may_list_generic_before_or_after_a_class_with_a_type_parameter(name: str) -> None:
     base = getattr(zmesh.patterns, name)
-    generic = Generic[TypeVar("T")]  # type: ignore[index]
+    generic = Generic[TypeVar("T")]  # type: ignore[index]  # mypy accepts only a named type variable
     subclasses = [types.new_class("Mine", bases) for bases in [(generic, base), (base, generic)]]
     for cls in (base, *subclasses):
         assert get_origin(cls[int]) is cls
