@@ -6,7 +6,7 @@ messages as heartbeats. A ``HubPeer`` has a session instead, which adds flow con
 - ``handles``: the public classes.
 - ``events``: what a hub reports to its user.
 - ``session``: the wire format, flow control and confirmations.
-- ``inbox``: the unread messages and events, among which the peers take turns.
+- ``inbox``: the unread messages and events, among which the peers can take turns.
 - ``two_way``: the base of both state machines.
 - ``hub_machine``: the hub's state machine.
 - ``peer_machine``: a peer's state machine.

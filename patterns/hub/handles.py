@@ -238,6 +238,7 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
         endpoint: str | Sequence[str],
         *,
         bare_heartbeats: bool = True,
+        fair_queuing: bool = False,
         pulse: Pulse | None = None,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -250,6 +251,8 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
             endpoint: The address at which to listen, or several. Then ``endpoint()`` returns the last one.
             bare_heartbeats: Pass False to serve existing DEALER and REQ programs. A bare socket then gets no
                 heartbeats unless it sends one. On Linux, it is silent while its host acknowledges no data.
+            fair_queuing: Pass True to let the peers take turns in ``receive``, as on a ROUTER socket. By default,
+                the messages and events of all peers are returned in the order of their arrival.
             pulse: The heartbeat interval and timeout.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame. Each ``HubPeer`` must have the same.
@@ -259,8 +262,9 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
         config = self._configure(zmq.ROUTER, codec, max_frame_bytes, options)
         if config.authenticates and context is None:
             raise ConfigurationError(NEEDS_AUTHENTICATOR)
-        if not isinstance(bare_heartbeats, bool):
-            raise ConfigurationError(f"bare_heartbeats={bare_heartbeats!r} must be True or False")
+        for name, value in (("bare_heartbeats", bare_heartbeats), ("fair_queuing", fair_queuing)):
+            if not isinstance(value, bool):
+                raise ConfigurationError(f"{name}={value!r} must be True or False")
         endpoints = endpoints_of(endpoint)
         if not endpoints:
             raise ConfigurationError("a hub needs at least one endpoint, such as 'tcp://127.0.0.1:5555'")
@@ -272,6 +276,7 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
             authenticates=config.authenticates,
             bare_heartbeats=bare_heartbeats,
             hides_envelopes=self._codec.encodes_values and not bare_heartbeats,
+            fair_queuing=fair_queuing,
         )
         # With ``ROUTER_HANDOVER``, a new connection takes over a routing id that is in use. A plain DEALER needs that
         # to return after a power loss. With keys it is off, because one peer could take another's messages.

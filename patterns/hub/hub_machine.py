@@ -137,8 +137,10 @@ class HubMachine(TwoWayMachine):
         authenticates: bool,
         bare_heartbeats: bool = True,
         hides_envelopes: bool = False,
+        fair_queuing: bool = False,
     ) -> None:
         super().__init__(pulse, max_frame_bytes, random_bytes, limits)
+        self.inbox.takes_turns = fair_queuing
         self._bare_heartbeats = bare_heartbeats
         self._hides_envelopes = hides_envelopes
         self._authenticates = authenticates

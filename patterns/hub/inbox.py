@@ -15,6 +15,8 @@ InboxEntry = HubEvent | ReadMark
 class FairInbox:
     """Keeps each peer's entries in order, and takes turns between the peers, as a ROUTER socket does.
 
+    With ``takes_turns`` false, all peers share ``only_queue``, which keeps the order of arrival.
+
     One thread at a time may append, while any threads pop. ``popleft`` raises ``IndexError`` if no entry is waiting.
 
     Each peer with unread entries has a queue. A lock for every entry would cost a flood a quarter more CPU time. The
@@ -24,9 +26,10 @@ class FairInbox:
 
     popleft: Callable[[], InboxEntry]
 
-    def __init__(self, first_name: str = "") -> None:
+    def __init__(self, *, takes_turns: bool = True) -> None:
+        self.takes_turns = takes_turns
         self._lock = threading.Lock()
-        self._queues: dict[str, deque[InboxEntry]] = {first_name: deque()}
+        self._queues: dict[str, deque[InboxEntry]] = {"": deque()}
         # The peer at the front has the next turn.
         self._turns = deque(self._queues)
         # This is the name of the only queue, or None while there are several.
@@ -40,6 +43,9 @@ class FairInbox:
             return any(self._queues.values())
 
     def append(self, name: str, entry: InboxEntry) -> None:
+        if not self.takes_turns:
+            self.only_queue.append(entry)
+            return
         queue = self._queues.get(name)
         if queue is None:
             queue = deque()

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Final
 
 from zmesh.errors import Refused
-from zmesh.patterns.hub.inbox import FairInbox
 from zmesh.patterns.hub.session import (
     BYE,
     COMMAND_BYTES,
@@ -76,7 +75,6 @@ class HubPeerMachine(TwoWayMachine):
         self._peer_id = self._random_bytes(ID_BYTES)
         self._session = HubSession(HUB_NAME, b"")
         self._refusal = None
-        self.inbox = FairInbox(HUB_NAME)
         return [self._greet(now)]
 
     def raise_if_refused(self) -> None:

@@ -67,7 +67,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
     def __init__(
         self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes], limits: QueueLimits
     ) -> None:
-        self.inbox = FairInbox()
+        self.inbox = FairInbox(takes_turns=False)
         self.dropped = 0
         self._limits = limits
         # The pulse has the heartbeat interval, and the timeout after which a silent peer is dead.
@@ -155,7 +155,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
             self.inbox.append(session.name, ReadMark(session, total_bytes))
         session.received_bytes = total_bytes
         name = session.name
-        if name == self.inbox.only_name:
+        if not self.inbox.takes_turns or name == self.inbox.only_name:
             self.inbox.only_queue.append(PeerMessage(name, body))
         else:
             self.inbox.append(name, PeerMessage(name, body))

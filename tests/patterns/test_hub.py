@@ -254,6 +254,23 @@ def test_unusable_settings_of_a_hub_are_rejected():
         Hub([])
     with pytest.raises(ConfigurationError, match="must be True or False"):
         Hub(ANYWHERE, bare_heartbeats="no")
+    with pytest.raises(ConfigurationError, match="fair_queuing=1 must be True or False"):
+        Hub(ANYWHERE, fair_queuing=1)
+
+
+@pytest.mark.parametrize("count", [2, 200])
+@pytest.mark.parametrize("settings", [{}, {"fair_queuing": True}], ids=["default", "fair"])
+def test_a_message_overtakes_those_of_another_peer_only_with_fair_queuing(settings, count):
+    with Hub(ANYWHERE, pulse=CALM, **settings) as hub:
+        for name, sent in (("worker", count), ("operator", 1)):
+            # Closing waits until the hub has confirmed the messages.
+            with HubPeer(hub.endpoint(), name, pulse=CALM, options={zmq.LINGER: PATIENCE_MS}) as peer:
+                for _ in range(sent):
+                    peer.send(b"report")
+        events = iter(partial(hub.receive, PATIENCE_S), None)
+        messages = (event for event in events if isinstance(event, PeerMessage))
+        senders = [message.name for message in itertools.islice(messages, count + 1)]
+    assert senders.index("operator") == (1 if settings else count)
 
 
 def test_a_hub_listens_on_several_endpoints():

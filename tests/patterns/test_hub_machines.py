@@ -23,7 +23,8 @@ MEBIBYTE = bytes(2**20)
 class Pair:
     """A hub and the peer "rover". As in ZeroMQ, each connection has its own routing id, and delivers in order."""
 
-    def __init__(self, seed=0, limits=DEFAULT_LIMITS):
+    def __init__(self, seed=0, limits=DEFAULT_LIMITS, **hub_settings):
+        self.hub_settings = hub_settings
         self.limits = limits
         self.chance = random.Random(seed)
         self.now = 0.0
@@ -32,7 +33,7 @@ class Pair:
         self.start_peer()
 
     def start_hub(self):
-        self.hub = HubMachine(None, -1, self.chance.randbytes, self.limits, authenticates=False)
+        self.hub = HubMachine(None, -1, self.chance.randbytes, self.limits, authenticates=False, **self.hub_settings)
         self.hub.start(self.now)
         self.reconnect()
 
@@ -347,7 +348,10 @@ def test_a_long_wait_is_logged_once_per_minute_for_each_peer(pair, caplog):
 
 
 @pytest.mark.parametrize("backlog", [1, 10, 5000])
-def test_messages_and_silence_do_not_wait_behind_the_backlog_of_another_peer(pair, backlog):
+def test_messages_and_silence_do_not_wait_behind_the_backlog_of_another_peer(backlog):
+    pair = Pair(fair_queuing=True)
+    pair.run(0.25)
+    pair.read(pair.hub)
     for number in range(backlog):
         pair.hub.receive(pair.now, SOCKET, [b"drone", b"%d" % number])
     pair.send(pair.peer, b"alarm")
