@@ -51,7 +51,6 @@ spec:
       containers:
         - name: node
           image: zmesh-server
-          imagePullPolicy: IfNotPresent
           securityContext:
             {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           resources:
@@ -102,7 +101,6 @@ spec:
       containers:
         - name: node
           image: zmesh-server
-          imagePullPolicy: IfNotPresent
           securityContext:
             {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           resources:
@@ -152,7 +150,6 @@ spec:
       containers:
         - name: worker
           image: zmesh-node
-          imagePullPolicy: IfNotPresent
           securityContext:
             {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           command: [zmesh-node, --agent, app, --workers, "2"]

@@ -583,6 +583,13 @@ def test_kubernetes_updates_one_set_of_voters_and_keeps_voters_apart() -> None:
         assert all(avoided.items() <= other["template"]["metadata"]["labels"].items() for other in voters.values())
 
 
+def test_kubernetes_pulls_a_new_image_with_the_tag_latest() -> None:
+    # That is the default of Kubernetes, on which a deploy with 'kubectl rollout restart' relies.
+    for spec in specs_of("StatefulSet", "Deployment").values():
+        (container,) = spec["template"]["spec"]["containers"]
+        assert "imagePullPolicy" not in container
+
+
 def test_all_pods_have_the_settings_of_a_restricted_namespace() -> None:
     for spec in specs_of("StatefulSet", "Deployment").values():
         pod = spec["template"]["spec"]
