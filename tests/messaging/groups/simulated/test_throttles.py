@@ -307,9 +307,11 @@ async def test_a_queue_group_on_an_earlier_version_does_not_count_as_faster(mesh
     await old.call(node_of(old.network).own_record.change, protocol_revision=8)
     reader = await Reader().as_function(b)
     await Reader(0).as_function(old, "shipping")
-    await Writer(a).done
+    await Writer(a, 200, pause_s=0.05).done
+    assert (200 - len(reader.got)) * ROW_BYTES < 3 * WINDOW
+    reader.seconds = 0
     await finished(reader)
-    assert reader.got == ALL_ROWS
+    assert reader.got == list(range(200))
 
 
 @pytest.mark.parametrize("seconds", [SLOW_S, 1000])
