@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
@@ -72,6 +73,9 @@ MAX_TOPICS_PER_PEER: Final = 20_000
 # Once this node tracks this many topics of one peer, it evicts the idle ones. Some must be idle, because a peer can
 # publish to only 10,000 topics at once.
 CROWDED_FEEDS: Final = 12_000
+# This node remembers how far it has received the broadcasts of this many peers that it has given up. That is far more
+# than the members of a mesh whose broadcasts use subscriptions.
+MAX_ABSENT_BROADCASTERS: Final = 1000
 # The log gives one of these two reasons for a gap, unless it knows a more specific one.
 TOO_SLOW: Final = "this node fell behind, because a subscriber reads too slowly"
 OUTAGE: Final = "the publisher could not reach this node for a while, and no longer has them"
@@ -123,6 +127,8 @@ class Subscriptions:
         self._tree_position = tree_position
         # This is false in a large mesh, where broadcasts arrive along trees instead of through subscriptions.
         self._subscribes_to_broadcasts = True
+        # The subscription continues from here if a peer returns from a long outage. The key is (node id, incarnation).
+        self._broadcast_positions: BoundedTable[tuple[str, int], int] = BoundedTable(MAX_ABSENT_BROADCASTERS)
         self._unregistered_senders = Newcomers(runtime)
         self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
         self.replays = RetainedReplays(runtime, links, mailboxes)
@@ -499,7 +505,7 @@ class Subscriptions:
             self._skip_to(feed, feed.subscriber.known_end, self._runtime.clock(), detail)
 
     def disconnect(self, node_id: str) -> None:
-        """Remove a peer that is permanently gone, or has a new incarnation."""
+        """Remove a peer whose session has ended, or that has a new incarnation."""
         peer = self.peers.pop(node_id, None)
         if peer is not None:
             peer.close()
@@ -511,6 +517,8 @@ class Subscriptions:
                 position = feed.subscriber.expected or 0
                 if position > FIRST_NUMBER:
                     self._links.ended_sessions.receiving_ended(feed.origin, position)
+                if position and feed.topic == BROADCAST_TOPIC:
+                    self._broadcast_positions.put((node_id, peer.incarnation), position)
 
     def reconnected(self, node_id: str) -> None:
         """Renew the wildcard and ``newest=True`` subscriptions after a reconnect, in case the peer has lost them.
@@ -550,6 +558,8 @@ class Subscriptions:
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
         """Unsubscribe from broadcasts. Returns (node id, incarnation, next expected message number) for each peer."""
         self._subscribes_to_broadcasts = False
+        # The trees will deliver broadcasts beyond these positions, which must not be requested again.
+        self._broadcast_positions.clear()
         feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
         for peer in self.peers.values():
             self._unsubscribe(peer, BROADCAST_TOPIC)
@@ -602,7 +612,8 @@ class Subscriptions:
                 for agent_id, last in members.retained_wanted(peer_topic).items():
                     self.replays.start(feed, agent_id, last, is_new=True)
         if peer_topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
-            feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
+            position = self._broadcast_positions.pop((peer.node_id, peer.incarnation), None)
+            feed.subscriber.expected = position or self._tree_position(peer.node_id, peer.incarnation)
         return feed
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:

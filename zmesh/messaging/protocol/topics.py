@@ -594,7 +594,8 @@ class TopicPublisher:
             if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
                 return ()
             return recent
-        if is_continuing:
+        # A node subscribes to broadcasts only once, so its position is right even if the publisher has forgotten it.
+        if is_continuing or not self._group:
             return history
         # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
         # position would then be too early, so it gets only the last few seconds of the history.

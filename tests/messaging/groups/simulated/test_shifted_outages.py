@@ -12,7 +12,7 @@ import pytest
 from tests.messaging.groups.simulated.test_short_outages import listening
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
-from zmesh.messaging.groups.broadcast_topic import HISTORY_BYTES
+from zmesh.messaging.groups.broadcast_topic import HISTORY_BYTES, HISTORY_S
 
 directed = partial(support.directed, longest_s=400)
 # Within this time after an outage, the repair has arrived.
@@ -91,3 +91,41 @@ async def test_an_outage_loses_only_the_broadcasts_that_exceed_the_history(mesh,
     outage = ShiftedOutage(mesh, seed, count=400)
     await outage.run(lambda payload: sender.broadcast(padding + payload), outage_s=8)
     outage.check(got, range(400 - HISTORY_BYTES // 15_100, 400))
+
+
+@pytest.mark.parametrize("outage_s", [27, 35, 100])
+@directed
+async def test_broadcasts_continue_after_outages_that_end_the_session(mesh, outage_s):
+    _, sender, got = await listening(mesh)
+    for seed in range(2):
+        got.clear()
+        outage = ShiftedOutage(mesh, seed, count=40)
+        await outage.run(sender.broadcast, outage_s)
+        outage.check(got, outage.younger_than(HISTORY_S))
+
+
+@directed
+async def test_broadcasts_that_the_trees_have_delivered_after_an_outage_are_not_requested_again(mesh):
+    a, sender, got = await listening(mesh)
+    # The test decides whether the mesh counts as large, which saves starting 31 further nodes.
+    switches = {}
+    for node in mesh.nodes:
+        groups = node_of(node.network).agent_manager.groups
+        switches[node] = groups.set_wide
+        groups.set_wide = lambda _is_wide: None
+
+    async def set_wide(is_wide):
+        for node, switch in switches.items():
+            await node.call(switch, is_wide)
+
+    await a.call(sender.broadcast, b"0")
+    await mesh.until(lambda: got == [0], 5)
+    with mesh.partition("b"):
+        await asyncio.sleep(40)
+        await set_wide(True)
+    await asyncio.sleep(10)
+    for number, is_wide in [(1, True), (2, False)]:
+        await set_wide(is_wide)
+        await a.call(sender.broadcast, b"%d" % number)
+        await asyncio.sleep(5)
+    assert [number for number in got if number] == [1, 2]
