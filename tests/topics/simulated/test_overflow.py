@@ -542,6 +542,22 @@ async def test_durable_events_are_never_dropped(mesh, options):
     await mesh.until(lambda: hung.got == list(range(60)), 10)
 
 
+@pytest.mark.parametrize("overflow", DROPPING)
+@pytest.mark.parametrize("form", [Reader.as_function, Reader.as_loop])
+@directed
+async def test_a_dropped_last_value_of_a_quiet_topic_follows_once(mesh, form, overflow):
+    a, b = await nodes(mesh, "ab")
+    reader = await form(Reader(hangs=True), b, overflow=overflow, last_values=True)
+    quiet = a.network.topic("rows.quiet", bytes)
+    await Writer(a, 60).done
+    for number in (1001, 1002):
+        await a.call(quiet.publish, row(number), retain=True)
+    await Writer(a, 60).done
+    await b.call(reader.gate.set)
+    await asyncio.sleep(40)
+    assert [number for number in reader.got if number > 1000] == [1002]
+
+
 # -- mistakes ----------------------------------------------------------------------------------------------------------
 
 

@@ -18,7 +18,7 @@ import asyncio
 import inspect
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
@@ -122,6 +122,8 @@ class Mailbox:
         self.is_gap_ahead = False
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
+        # If set, this is told of published messages that ``filter_batch`` has seen, and that were dropped later.
+        self.on_dropped: Callable[[Sequence[ReceivedMessage]], None] | None = None
         self.load_observer: LoadObserver | None = None  # It is set only while a caller wants or holds a slot.
 
         # While messages wait, this optional function replaces the handler. It gets one message, and a deque of the

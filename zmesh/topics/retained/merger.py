@@ -109,6 +109,7 @@ class RetainedMerger:
         self.unfollow(pattern)
         if not is_observer:
             self.mailbox.filter_batch = self._filter_batch
+            self.mailbox.on_dropped = self._registers.record_dropped
         self._registers.follow(pattern)
         shards = range(SHARDS) if is_pattern(pattern) else [shard_of_topic(pattern)]
         # No server has been read yet, so each shard is read from its beginning.
@@ -128,6 +129,7 @@ class RetainedMerger:
             self._registers.unfollow(pattern)
         if not self._cursors:
             self.mailbox.filter_batch = None
+            self.mailbox.on_dropped = None
 
     async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
         """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
@@ -386,6 +388,20 @@ class _RegisterTracker:
                 self._changed_since_poll[register] = None
             admitted.append(message)
         return admitted
+
+    def record_dropped(self, messages: Iterable[ReceivedMessage]) -> None:
+        """Record that admitted messages will not reach the agent, so that it gets their stored values instead."""
+        for message in messages:
+            origin = message._origin
+            if origin is None or origin.group is None:
+                continue
+            register = origin.group, message._key
+            last = self.last_received.get(register)
+            if last is not None and last.number == message._number and last.id_prefix == origin.id_prefix:
+                # Step back by only one event, because the agent may have received any earlier one.
+                self.last_received[register] = EventVersion(last.id_prefix, last.number - 1, last.ordered_at_us)
+                if register in self.stored:
+                    self._changed_since_poll[register] = None
 
     def is_behind(self, register: RegisterId) -> bool:
         """Whether the register has a stored value that the agent should still receive."""

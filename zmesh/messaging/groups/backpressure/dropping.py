@@ -100,6 +100,8 @@ class DroppingBuffer:
                 origin = messages[0]._origin
                 first = messages[0]._number
                 self._record_loss(origin, first, len(messages))
+                if mailbox.on_dropped is not None:
+                    mailbox.on_dropped(messages)
                 mailbox.is_gap_ahead = True
                 self._on_missed(mailbox.agent_id, origin, first, len(messages))
                 mailbox.is_gap_ahead = False
