@@ -55,6 +55,7 @@ async def test_a_long_outage_ends_with_a_warning_and_a_count(mesh, queue, caplog
     await Writer(a, 3).done
     await asyncio.wait_for(a.leave(), 16)
     assert f"up to 3 {WARNING}" in caplog.text
+    assert caplog.text.count("left the mesh") == 1
     assert counters.lost_peer_lost == 3
 
 
@@ -66,6 +67,7 @@ async def test_an_outage_that_is_already_long_causes_no_wait(mesh, queue, caplog
     await Writer(a, 100).done
     await asyncio.wait_for(a.leave(), 1)
     assert f"up to 100 {WARNING}" in caplog.text
+    assert caplog.text.count("left the mesh") == 1
 
 
 @pytest.mark.parametrize("subscriber", ["has left", "was killed", "has confirmed"])

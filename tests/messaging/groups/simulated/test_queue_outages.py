@@ -187,7 +187,9 @@ async def test_events_that_are_lost_at_the_exit_are_logged(mesh, absent_s, caplo
     await Writer(a, 5).done
     await a.leave()
     assert counters.lost_peer_lost == 5
-    assert "lost 4 more message(s), most recently (peer_lost): the queue group 'savers'" in caplog.text
+    is_logged_by_node = "up to 5 published events are lost" in caplog.text
+    is_logged_by_queue = "lost 4 more message(s), most recently (peer_lost): the queue group 'savers'" in caplog.text
+    assert is_logged_by_node != is_logged_by_queue
 
 
 @directed

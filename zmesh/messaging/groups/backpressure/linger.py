@@ -105,6 +105,7 @@ class Linger:
                 count,
                 reasons[node_id],
             )
+        self._queues.sender.logged_nodes = reasons
         for node_id, prefix, numbers in self._publisher.unconfirmed():
             if node_id in reasons:
                 detail = f"this node left the mesh {reasons[node_id]}"

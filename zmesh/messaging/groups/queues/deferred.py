@@ -169,9 +169,11 @@ class DeferredMessages:
         counts: Counter[str] = Counter()
         for (queue, _), deferred in self._deferred.items():
             count = len(deferred.messages) - sum(map(_is_acknowledged, _sent_before(deferred)))
-            node_ids = [member.node_id for member in self._members_of(queue)] + self._outages.absent_nodes_of(queue)
-            counts.update(dict.fromkeys(node_ids, count))
+            counts.update(dict.fromkeys(self._nodes_of(queue), count))
         return +counts
+
+    def _nodes_of(self, queue: tuple[str, str]) -> list[str]:
+        return [member.node_id for member in self._members_of(queue)] + self._outages.absent_nodes_of(queue)
 
     async def wait_behind(self, message: QueuedMessage) -> bool:
         """Wait until a message may join the deferred ones (True), or until those have been sent (False).
@@ -249,9 +251,11 @@ class DeferredMessages:
             problem = f"was unreachable, and this node keeps only {limit_bytes / 2**20:g} MiB for queue groups"
             self._lose(largest, oldest, LossCause.PEER_LOST, problem)
 
-    def _lose(self, deferred: DeferredQueue, message: QueuedMessage, cause: LossCause, problem: str) -> None:
+    def _lose(
+        self, deferred: DeferredQueue, message: QueuedMessage, cause: LossCause, problem: str, *, warns: bool = True
+    ) -> None:
         deferred.remove(message)
-        self._sender.record_loss(message, cause, problem)
+        self._sender.record_loss(message, cause, problem, warns=warns)
         _, name = message.queue
         message.finish(PeerLost(f"the queue group {name!r} {problem}"))
 
@@ -375,13 +379,14 @@ class DeferredMessages:
             await asyncio.wait(tasks, timeout=timeout_s)
 
     def close(self) -> None:
-        for deferred in self._deferred.values():
+        for (queue, _), deferred in self._deferred.items():
             deferred.task.cancel()
+            is_logged = any(node_id in self._sender.logged_nodes for node_id in self._nodes_of(queue))
             for message in list(deferred.messages):
                 if _is_acknowledged(message):
                     deferred.remove(message)
                 else:
-                    self._lose(deferred, message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
+                    self._lose(deferred, message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT, warns=not is_logged)
         self._deferred.clear()
 
 

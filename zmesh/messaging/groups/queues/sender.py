@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final, Protocol, TypeVar
@@ -291,6 +291,8 @@ class QueueSender:
         # -- shutdown
         # This is set once this node has left the mesh.
         self.has_left = False
+        # The leaving node has already logged that these nodes lack events, so their losses are only counted.
+        self.logged_nodes: Collection[str] = ()
         # While this node is leaving, the messages that it holds go only to other nodes, and even to full mailboxes.
         self._is_handing_over = False
 
@@ -737,12 +739,13 @@ class QueueSender:
                 # A member of this node may have been closed just now, with the message in its mailbox.
                 was_dropped = self._runtime.losses.log.find(outbox.receipt_prefix, number) is not None
                 if was_dropped or not outbox.is_acknowledged(number):
-                    self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
+                    warns = outbox.origin.node_id not in self.logged_nodes
+                    self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT, warns=warns)
                 # No error is set, because the receiver may still handle the message.
                 message.is_abandoned = True
                 self.end(message)
-        for message in self._redelivering:
-            self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT)
+        for message, node_id in self._redelivering.items():
+            self.record_loss(message, LossCause.PEER_LOST, NOT_SENT_AT_EXIT, warns=node_id not in self.logged_nodes)
             self.end(message, PeerLost("this node left the mesh while the message was being redelivered"))
 
 
