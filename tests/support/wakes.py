@@ -64,7 +64,7 @@ class VerifiedTimers(Timers):
     def verify_all(self, now: float, _late_s: float) -> None:
         woken = self.woken
         for each in list(self.watched.values()):
-            if woken & each.groups:
+            if (woken | self.woken_later) & each.groups:
                 each.due = -inf  # It is called as soon as its spacing allows.
             elif woken or (each.has_missed_event and each.name not in ALWAYS_HAS_DEADLINE):
                 each.has_missed_event = True

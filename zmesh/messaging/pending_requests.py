@@ -24,6 +24,7 @@ from typing import Final, TypeVar
 
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.model import AgentMessage
+from zmesh.base.process.timers import TimerGroup, Timers
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import (
@@ -102,8 +103,11 @@ class OpenRequests:
     - Its peer drops the session, and with it the request (``fail_below``).
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float], timers: Timers
+    ) -> None:
         self._loop = loop
+        self._timers = timers
         # This is a histogram of request latencies.
         self.times = DurationCounter()
         self.clock = clock
@@ -134,12 +138,14 @@ class OpenRequests:
         request = OpenRequest(self.create_future(), route, now + timeout_s - spent_s, timeout_s)
         if followed is not None:
             self._followed[request] = followed
+            self._timers.wake(TimerGroup.MESSAGES)
             request.deadline = followed.deadline(now)
             request.offset = followed.offset
             request.options = followed.begin()  # The outbox sends these records after the request.
         if request.deadline < outbox.earliest_deadline:
             outbox.earliest_deadline = request.deadline
             self._outboxes_with_deadlines[outbox] = None
+            self._timers.wake(TimerGroup.MESSAGES)
         return request
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:

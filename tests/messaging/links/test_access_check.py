@@ -59,7 +59,7 @@ class Bench:
         mailboxes = Mailboxes(self.runtime)
         mailboxes.open(1, lambda message: self.heard.append(message.payload), 1, 9, Overflow.BLOCK)
         self.starter = mailboxes.handlers.starter
-        requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock)
+        requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock, self.runtime.timers)
         self.dispatcher = RecordDispatcher(self.runtime, mailboxes, requests)
         self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), send_control=self.told.append)
         self.outbox.append_reply = lambda route, number, payload: self.told.append((number, decode_failure(payload)))

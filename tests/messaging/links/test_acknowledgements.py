@@ -58,9 +58,24 @@ class Receiver(Bench):
 @simulated
 async def test_only_records_without_receipts_have_the_long_delay(mesh, kinds, delay_s):
     receiver = Receiver()
+    receiver.get(Kind.STATE)
+    await receiver.acknowledges_after(0.01)
     for _ in range(2):
         receiver.get(*kinds)
         await receiver.acknowledges_after(delay_s)
+
+
+@pytest.mark.parametrize("kind", [Kind.MESSAGE, Kind.REPLY, Kind.REQUEST, Kind.STATE])
+@pytest.mark.parametrize("pause_s", [0.035, 0.045, 5.0])
+@simulated
+async def test_only_a_lone_frame_that_needs_no_answer_is_acknowledged_at_once(mesh, kind, pause_s):
+    receiver = Receiver()
+    receiver.get(kind)
+    await asyncio.sleep(pause_s)
+    receiver.sent.clear()
+    receiver.get(kind)
+    await asyncio.sleep(STEP_S)
+    assert bool(receiver.sent) == (pause_s > 0.04 and kind in (Kind.MESSAGE, Kind.REPLY))
 
 
 @pytest.mark.parametrize(

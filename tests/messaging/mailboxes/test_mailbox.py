@@ -45,7 +45,9 @@ class Bench:
         runtime = NodeRuntime(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
-        dispatcher = RecordDispatcher(runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock))
+        dispatcher = RecordDispatcher(
+            runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock, runtime.timers)
+        )
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
         self.buffered_bytes = mailboxes.buffered_bytes
         self.mailboxes, self.watched = mailboxes, runtime.losses.watched

@@ -109,6 +109,57 @@ async def test_a_far_node_is_not_late(mesh):
     assert len(got) == 4
 
 
+@pytest.mark.parametrize("pause_s", [0.05, 0.11, 0.17, 0.6])
+@pytest.mark.parametrize(("freezes_after_s", "late_after_s"), [(0.0, 0.2), (0.02, 0.8)], ids=["silent", "acknowledged"])
+@directed
+async def test_a_node_is_late_as_soon_after_any_pause(mesh, pause_s, freezes_after_s, late_after_s):
+    """A node that has acknowledged the request is probed after 0.2 s, and then gets three times as long."""
+    client, agent, got = await served(mesh, sleeping, 2)
+    await asyncio.sleep(1.5)
+    await client.call(agent.request, 2, b"0")
+    await asyncio.sleep(pause_s)
+    got.clear()
+    if not freezes_after_s:
+        mesh.pause("s1")
+    asking = client.call(agent.request, ECHO, b"0.1", idempotent=True)
+    await asyncio.sleep(freezes_after_s)
+    mesh.pause("s1")
+    await asyncio.sleep(late_after_s - freezes_after_s - 0.01)
+    assert "s2" not in got
+    await asyncio.sleep(0.06)
+    assert "s2" in got
+    await asking
+
+
+@directed
+async def test_sparse_requests_measure_a_long_round_trip(mesh):
+    client, agent, got = await served(mesh, echo, 2)
+    for round_trip_s, count in [(0.15, 30), (0.3, 2)]:
+        got.clear()
+        with mesh.rules(Rule(delay=Delay.fixed(round_trip_s / 2))):
+            for _ in range(count):
+                await client.call(agent.request, ECHO, idempotent=True)
+                await asyncio.sleep(0.3)
+    assert len(got) == 2
+
+
+@pytest.mark.parametrize("stall_s", [0.3, 1.0])
+@directed
+async def test_a_stall_of_the_sender_makes_no_node_late(mesh, stall_s):
+    client, agent, got = await served(mesh, echo, 2)
+    await asyncio.sleep(1.5)
+    got.clear()
+    with mesh.paused("s1"):
+        asking = client.call(agent.request, ECHO, idempotent=True)
+        await asyncio.sleep(0.01)
+        with mesh.paused("client"):
+            await asyncio.sleep(stall_s)
+        await asyncio.sleep(0.1)
+    await asking
+    await asyncio.sleep(0.1)
+    assert len(got) == 1
+
+
 async def read(stream):
     return [int(item) async for item in stream]
 

@@ -215,7 +215,8 @@ class Subscriptions:
         elif now >= busy_notices.due_at:
             busy_notices.send(now)
 
-        # Schedule the acknowledgement. In a stream of small frames, it waits longer, to cover more of them.
+        # Schedule the acknowledgement. In a stream of small frames, it waits longer, to cover more of them. For a lone
+        # frame it does not wait, because nothing is likely to follow, and a timer would cost a wake-up.
         may_delay = now >= peer.prompt_until and size <= SMALL_FRAME_BYTES
         is_streaming = now < peer.last_frame_at + SHARED_ACK_S
         peer.last_frame_at = now
@@ -226,8 +227,10 @@ class Subscriptions:
             # lets it cover the next burst too.
             if not is_burst and len(self._reporter.delayed.feeds) == MAX_DELAYED_REPORTS:
                 self._reporter.delayed.hurry()
-        else:
+        elif is_streaming:
             self._reporter.prompt.add(feed)
+        else:
+            self._reporter.prompt.add_without_delay(feed)
 
         # The usual frame is the next in order. Any other goes through the state machine, which may hold it back.
         subscriber = feed.subscriber
@@ -255,6 +258,7 @@ class Subscriptions:
         is_burst = len(repairs) >= MAX_DELAYED_REPORTS
         for data in repairs:
             if data[:1] == RETAINED:
+                self._runtime.timers.wake(TimerGroup.TOPICS)
                 self._receive_retained(peer, data)
             else:
                 self.receive(peer, peer.arrivals.link, data, is_burst=is_burst)
@@ -866,7 +870,7 @@ class ReportQueue:
         self._loop = loop
         self._delay_s = delay_s
         self._report = report
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
         self._is_hurried = False
         self._is_closed = False
 
@@ -874,6 +878,12 @@ class ReportQueue:
         self.feeds[feed] = None
         if self._timer is None and not self._is_closed:
             self._timer = self._loop.call_later(self._delay_s, self._expire)
+
+    def add_without_delay(self, feed: TopicFeed) -> None:
+        """Report a feed in the next iteration of the event loop, unless other feeds are waiting for their report."""
+        self.feeds[feed] = None
+        if self._timer is None and not self._is_closed:
+            self._timer = self._loop.call_soon(self._expire)
 
     def hurry(self) -> None:
         """Report the waiting feeds after only ``REPORT_DELAY_S``."""

@@ -501,7 +501,7 @@ class PublishedTopic(SendQueue):
             if parts.observers.feeds:
                 parts.observers.offer(group, first, count, data)
         parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
-        runtime.timers.wake(TimerGroup.TOPICS)
+        runtime.timers.wake_later(TimerGroup.TOPICS)
 
         # Send the frame over the links, on the PUB socket, or both.
         if isinstance(data, LargeFrame):
@@ -1163,7 +1163,7 @@ class TopicFlusher:
         batch.send()
         # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
         self._positions.frames_published(batch.now, MANY_TOPICS)
-        self._runtime.timers.wake(TimerGroup.TOPICS)
+        self._runtime.timers.wake_later(TimerGroup.TOPICS)
         return remaining
 
 

@@ -66,7 +66,7 @@ class DataPlane:
             idle_interval_s,
         )
         self.mailboxes = Mailboxes(self.runtime)
-        self.requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock)
+        self.requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock, self.runtime.timers)
         self.dispatcher = RecordDispatcher(self.runtime, self.mailboxes, self.requests)
         self.links = LinkTable(
             self.runtime, self.dispatcher, idle_link_s=idle_link_s, find=find, peer_disconnected=peer_disconnected

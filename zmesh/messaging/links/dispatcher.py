@@ -235,7 +235,7 @@ class RecordDispatcher:
     def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
         """Dispatch a peer's topic control messages and its retransmitted frames (``repairs``)."""
         if self._topic_controls is not None:
-            self._runtime.timers.wake(TimerGroup.TOPICS)
+            self._runtime.timers.wake_later(TimerGroup.TOPICS)
             self._topic_controls(node_id, controls, repairs)
 
     def deliver_control(self, outbox: Outbox, control: ControlMessage) -> None:

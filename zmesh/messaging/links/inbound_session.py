@@ -12,6 +12,8 @@ Acknowledgements are delayed, so that few of them need a frame of their own. The
     ``LONG_ACK_DELAY_S``   requests, replies or shared state, because an outgoing frame will probably follow soon
     ``SHARED_ACK_S``       a steady stream of small frames of messages, which then *share* one acknowledgement
     ``ACK_DELAY_S``        anything else; this delay is the shortest
+
+A *lone* frame of messages or replies, which follows no other frame within ``SHARED_ACK_S``, is acknowledged at once.
 """
 
 from __future__ import annotations
@@ -54,6 +56,8 @@ MAX_PINNED_BUNDLES: Final = 3
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
 SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
+# A lone frame with records of these kinds is acknowledged at once, because it needs no answer that could do that.
+LONE_ACK_KINDS: Final = SHARED_ACK_KINDS | {Kind.REPLY}
 # With a high priority, records of these kinds are delivered before the rest of their frame.
 OVERTAKING_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.INTERLEAVED))
 # The payloads of these kinds may reach an agent as memoryviews.
@@ -85,11 +89,13 @@ class InboundSession:
 
     __slots__ = (
         "_deliver",
+        "_last_frame_at",
         "_node_id",
         "_pinned_bundles",
         "_runtime",
         "_shares_acks_until",
         "_table",
+        "has_lone_frame",
         "is_over",
         "number",
         "reassembly",
@@ -113,6 +119,9 @@ class InboundSession:
         self._pinned_bundles: list[weakref.ref[object]] = []
         # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
         self._shares_acks_until = -inf
+        self._last_frame_at = -inf
+        # The latest frame was a lone one. ``LinkTable`` clears this when it has arranged the acknowledgement.
+        self.has_lone_frame = False
 
     # -- delivery and credit -------------------------------------------------------------------------------------------
 
@@ -137,6 +146,8 @@ class InboundSession:
         # Count the records, and decide how long their acknowledgement may wait.
         ack_delay_s = ACK_DELAY_S
         expects_outgoing_frame = False
+        self.has_lone_frame = now >= self._last_frame_at + SHARED_ACK_S and record_group.kind in LONE_ACK_KINDS
+        self._last_frame_at = now
         if len(record_groups) == 1:
             # A chunk is one record, but its payload is the attachment.
             count = len(record_group.payloads) or 1

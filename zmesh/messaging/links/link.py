@@ -114,6 +114,7 @@ class LinkOwner(Protocol):
     def link_disconnected(self, node_id: str) -> None: ...
     def report_renewed(self, node_id: str) -> None: ...
     def wake(self, node_id: str) -> None: ...
+    def end_rest(self, link: Link) -> None: ...
     def settle_later(self, link: Link) -> None: ...
     def replace(self, link: Link) -> Link: ...
 
@@ -332,9 +333,9 @@ class Link(FrameOutbox):
     def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
         """Send an encoded frame of ``count`` records and ``size`` bytes, and keep it until it is acknowledged."""
         if self.is_resting:
-            self._table.wake(self.node_id)
-        elif not self._timers.woken & TimerGroup.MESSAGES:
-            self._timers.wake(TimerGroup.MESSAGES)
+            self._table.end_rest(self)
+        if not self._timers.woken_later & TimerGroup.MESSAGES:
+            self._timers.wake_later(TimerGroup.MESSAGES)
         is_sent = False
         try:
             is_sent = self.transport.send(parts)
@@ -796,6 +797,14 @@ class Link(FrameOutbox):
         self._runtime.statistics.acks_sent += 1
         self._send_bare()
         return True
+
+    def acknowledge(self) -> None:
+        """Send the pending acknowledgement now, unless another frame has carried it meanwhile."""
+        state = self.inbound.state
+        if state.ack_at is not None:
+            now = self._clock()
+            state.ack_wanted(now)
+            self.settle(now)
 
     def handle_timeout(self, now: float) -> float:
         """Run the link's timers that are due. Returns the next deadline, or infinity if there is none."""

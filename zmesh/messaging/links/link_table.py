@@ -86,6 +86,7 @@ class LinkTable:
         self._ticker = LinkTicker(runtime, self.by_node, self._addresses, self._finder)
         # These methods are assigned directly, to avoid the cost of a wrapper.
         self.wake = self._ticker.wake
+        self.end_rest = self._ticker.end_rest
         self.awake = self._ticker.awake
         self.tick = self._ticker.tick
 
@@ -250,8 +251,8 @@ class LinkTable:
         caller should then read the remaining frames before it lets those tasks run. The remaining frames may grant more
         credit, so the tasks can send more before they block again.
         """
-        if not self._timers.woken & TimerGroup.MESSAGES:
-            self._timers.wake(TimerGroup.MESSAGES)
+        if not self._timers.woken_later & TimerGroup.MESSAGES:
+            self._timers.wake_later(TimerGroup.MESSAGES)
         frame = decode_frame(data)
         size = len(data) if attachment is None else len(data) + len(attachment)
         statistics = self.statistics
@@ -337,6 +338,12 @@ class LinkTable:
         """Schedule the link's acknowledgement, if one is due. All links share one timer."""
         ack_at = link.inbound.state.ack_at
         if ack_at is None:
+            return
+        if link.inbound.has_lone_frame:
+            # Nothing is likely to follow, and a timer would cost a wake-up. The tasks that the frame has woken run
+            # first, so that their answer can carry the acknowledgement.
+            link.inbound.has_lone_frame = False
+            self.runtime.loop.call_soon(link.acknowledge)
             return
         self._links_owing_ack[link] = None
         if ack_at >= self._ack_timer_at:
@@ -483,6 +490,11 @@ class LinkTicker:
         if node_id not in self._nodes_with_address:
             self._finder.want(node_id)
 
+    def end_rest(self, link: Link) -> None:
+        """Make ``tick`` visit a resting link again. Unlike ``wake``, this leaves waking the timers to the caller."""
+        link.is_resting = False
+        self.ticking[link] = None
+
     def awake(self) -> list[Link]:
         """Return the links that are connected or have pending work."""
         return list(self._awake)
@@ -524,8 +536,7 @@ class LinkTicker:
             self._rests_until.pop(node_id, None)
             link = self._links.get(node_id)
             if link is not None and link.is_resting:
-                link.is_resting = False
-                self.ticking[link] = None
+                self.end_rest(link)
 
     def remove(self, link: Link) -> None:
         self._awake.pop(link, None)

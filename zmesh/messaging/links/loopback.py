@@ -102,8 +102,8 @@ class LocalOutbox(Outbox):
     def _dispatch(self) -> None:
         """Deliver the pending records to their agents, and recalculate the room for further ones."""
         self._flush_scheduled = False
-        if not self._runtime.timers.woken & TimerGroup.MESSAGES:
-            self._runtime.timers.wake(TimerGroup.MESSAGES)
+        if not self._runtime.timers.woken_later & TimerGroup.MESSAGES:
+            self._runtime.timers.wake_later(TimerGroup.MESSAGES)
         record_groups = self.take_record_groups()
         number = self._first_undelivered
         timestamp = self._runtime.wall_ms()

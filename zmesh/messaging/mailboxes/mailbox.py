@@ -242,8 +242,9 @@ class Mailbox:
             self.filter_batch(batch)
             if not batch.left:  # ``left`` counts the messages that no handler has taken yet.
                 return 0
-        if not self._timers.woken & TimerGroup.MESSAGES:
-            self._timers.wake(TimerGroup.MESSAGES)  # Resume the periodic checks, which sleep in an idle node.
+        timers = self._timers
+        if not timers.woken_later & TimerGroup.MESSAGES:
+            timers.wake_later(TimerGroup.MESSAGES)  # Resume the periodic checks, which sleep in an idle node.
         if self.load_observer is not None:
             self.load_observer.arrived(batch)
         batch.position = self.delivered
@@ -252,6 +253,8 @@ class Mailbox:
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
             if self._prefetch is not None and batch.priority != self._prefetch.work.batch.priority:
                 self.end_prefetch()
+            # A reader that is waiting takes a single message in the next tick.
+            is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
             holding_credit = self.backlog.put(batch)
             self.reader.wake()
         else:
@@ -261,6 +264,9 @@ class Mailbox:
                 self.backlog.apply_limit(batch)
             elif self.backlog.held_senders:  # Some senders are under backpressure: tell them that they may send more.
                 self.backlog.passed(batch, count)
+            is_busy = self._suspended or self._batches.length
+        if is_busy and not timers.woken & TimerGroup.MESSAGES:
+            timers.wake(TimerGroup.MESSAGES)  # Load reports must show a busy agent promptly.
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:

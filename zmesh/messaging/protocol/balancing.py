@@ -361,6 +361,19 @@ class AckTimer:
             self.idle_s = 0.0
         self._oldest_at = oldest_at
 
+    def resume(self, acked: int, oldest_at: float | None, quiet_s: float, round_trip_s: float) -> None:
+        """Replace the first ``advance`` after a pause in the polling, in which frames may have been sent.
+
+        For ``quiet_s``, no acknowledgement has arrived and no wait for one has begun. ``round_trip_s`` is the time that
+        the last acknowledgement took.
+        """
+        if acked != self._acked:
+            self._acked = acked
+            self._add_sample(round_trip_s)
+        self.waited_s = 0.0 if oldest_at is None else quiet_s
+        self.idle_s = quiet_s if oldest_at is None else 0.0
+        self._oldest_at = oldest_at
+
     def _add_sample(self, round_trip_s: float) -> None:
         # Cap the sample, so that one outage does not inflate the estimate.
         capped_s = min(round_trip_s, 2 * self.late_after_s)

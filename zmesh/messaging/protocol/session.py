@@ -74,6 +74,7 @@ class SendSession:
         "_probe_at",
         "_probe_wait_s",
         "_resent_below",
+        "ack_took_s",
         "acked",
         "acked_at",
         "congestion",
@@ -94,6 +95,7 @@ class SendSession:
         self.congestion = CongestionWindow()
         self._probe_at: float | None = None
         self.acked_at = -inf  # ``acked`` last grew at this time.
+        self.ack_took_s = 0.0  # The newest acknowledged frame was sent this long before ``acked_at``.
         self._probe_wait_s = PROBE_WAIT.first_s
         # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
         self._resent_below = 0
@@ -169,6 +171,7 @@ class SendSession:
                     f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
                     f"{end}",
                 )
+            self.ack_took_s = ack_took_s
             # Restart the probe timer. A slow peer gets twice as long as this ack took, because each probe would add to
             # its backlog.
             is_peer_slow = ack_took_s > PROBE_WAIT.first_s / 2 and ack > self._resent_below

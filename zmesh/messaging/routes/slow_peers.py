@@ -10,11 +10,12 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from zmesh.base.process.timers import TICK_S
+from zmesh.base.process.timers import ROUTINE_S, TICK_S
 from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
+from zmesh.messaging.protocol.session import SendSession
 from zmesh.messaging.runtime import NodeRuntime
 
 # One check adds at most this much to a peer's measured delay. A longer time between checks means that this node was
@@ -37,6 +38,7 @@ class SlowPeerDetector:
         self.nodes: dict[str, None] = {}  # These nodes are late now.
         self.watchers: dict[Callable[[], None], None] = {}  # These are called repeatedly while any node is late.
         self._links = links
+        self._node_timers = runtime.timers
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
         # Each *awake* link, which is connected or has pending work, has a timer. A ``Link`` is a kind of ``Outbox``.
         self._timers: dict[Outbox, AckTimer] = {}
@@ -52,7 +54,8 @@ class SlowPeerDetector:
 
     def check(self, now: float) -> float:
         """Update the set of late nodes, and notify the watchers. Returns when to call this again."""
-        step_s = TICK_S if self._checked_at == inf else min(now - self._checked_at, LONGEST_STEP_S)
+        was_paused = self._checked_at == inf
+        step_s = min(now - self._checked_at, LONGEST_STEP_S)
         self._checked_at = now
         previous_timers = self._timers
         self._timers = {}
@@ -62,7 +65,10 @@ class SlowPeerDetector:
             sending = link.sending
             # ``held`` has the unacknowledged frames, oldest first.
             oldest_sent_at = sending.held[0].committed_at if sending.held else None
-            timer.advance(now, step_s, sending.acked, oldest_sent_at)
+            if was_paused:
+                self._resume(timer, now, sending, oldest_sent_at)
+            else:
+                timer.advance(now, step_s, sending.acked, oldest_sent_at)
             if timer.waited_s >= timer.late_after_s:
                 late_nodes[link.node_id] = None
             elif self.watchers and timer.idle_s >= self._min_s:
@@ -80,6 +86,14 @@ class SlowPeerDetector:
             return now  # The node's timer then calls again at its next tick.
         self._checked_at = inf
         return inf
+
+    def _resume(self, timer: AckTimer, now: float, sending: SendSession, oldest_sent_at: float | None) -> None:
+        """Count the time before the first check, which follows a send by up to ``ROUTINE_S``."""
+        was_stalled = self._node_timers.late_s > LONGEST_STEP_S
+        longest_s = TICK_S if was_stalled else ROUTINE_S
+        quiet_since = sending.acked_at if oldest_sent_at is None else max(sending.acked_at, oldest_sent_at)
+        quiet_s = min(now - quiet_since, longest_s)
+        timer.resume(sending.acked, oldest_sent_at, quiet_s, min(sending.ack_took_s, longest_s))
 
 
 def _owes_answers(link: Link) -> bool:

@@ -339,7 +339,7 @@ class SlowConsumers:
         source = credit.source
         if consumer not in self.holding:
             self.holding[consumer] = None
-            self._runtime.timers.wake(TimerGroup.TOPICS)
+            self._runtime.timers.wake_later(TimerGroup.TOPICS)
             consumer.progress_at = consumer.message_began_at = self._runtime.clock()
         credit.size += size
         consumer.held_bytes += size
