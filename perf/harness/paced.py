@@ -148,7 +148,7 @@ def _ticking(timetable: Timetable, is_blocking: bool) -> Iterator[Callable[[int]
 
 
 async def pace(send: Send, run: int, rate: int, count: int, *, is_blocking: bool = False) -> Values:
-    """Send each of ``count`` messages when it is due. With ``is_blocking``, wait without the event loop."""
+    """Send each of ``count`` messages when it is due. A blocking library is spared the cost of the event loop."""
     cpu_before_s = time.process_time()
     start_ns = time.monotonic_ns() + LEAD_NS
     interval_ns = max(1, 10**9 // rate)

@@ -1,8 +1,7 @@
 """The rivals' senders and receivers for ``paced.py``.
 
 A subject stands for each receiving agent, and all sending agents share one connection. Events are encoded with msgspec,
-and one wildcard subscription receives all topics. pyzmq and Zenoh use blocking calls. If their job names an event
-loop, they wait on it for the next message, so that the pacing costs all systems the same.
+and one wildcard subscription receives all topics. pyzmq and Zenoh use blocking calls.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ async def pyzmq_send(channel: Channel, job: Job) -> None:
         async def send(run: int, number: int) -> None:
             socket.send(prefixes[number % len(prefixes)] + traffic.payload(run, number))
 
-        await obey_as_sender(channel, send, is_blocking=not job.loop)
+        await obey_as_sender(channel, send, is_blocking=True)
 
 
 async def nats_receive(channel: Channel, job: Job) -> None:
@@ -121,5 +120,5 @@ async def zenoh_send(channel: Channel, job: Job) -> None:
     async def send(run: int, number: int) -> None:
         puts[number % len(puts)](traffic.payload(run, number))
 
-    await obey_as_sender(channel, send, is_blocking=not job.loop)
+    await obey_as_sender(channel, send, is_blocking=True)
     zenoh.close()
