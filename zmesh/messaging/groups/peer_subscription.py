@@ -504,7 +504,7 @@ class RetainedReplay:
         self._links = links
         self._mailboxes = mailboxes
         self._origin = Origin(feed.node_id, feed.origin.id_prefix, feed.origin.group, is_retained=True)
-        self._is_new = is_new
+        self.is_new = is_new
         # Batches of live messages wait here until the replay ends. Each key is the number of a batch's first message.
         self._deferred: dict[int, Batch] = {}
 
@@ -588,7 +588,7 @@ class RetainedReplay:
     @property
     def retained_until(self) -> int:
         """The message number below which even live messages are marked as retained, since they predate the join."""
-        return self.machine.retained_until if self._is_new else 0
+        return self.machine.retained_until if self.is_new else 0
 
     def _detach_if_past_retained(self, number: int) -> None:
         """Remove this replay from the feed once ``number``, the next message number, reaches ``retained_until``.

@@ -423,12 +423,19 @@ class Subscriptions:
 
     # -- catching up ---------------------------------------------------------------------------------------------------
 
-    def start_at(self, peer: PeerSubscription, start: TopicStart, first: int) -> None:
-        """Start a late subscription at message ``first``. Messages that the publisher has dropped count as lost."""
+    def start_at(self, peer: PeerSubscription, start: TopicStart, first: int, *, is_resumed: bool) -> None:
+        """Start a late subscription at message ``first``. Messages that the publisher has dropped count as lost.
+
+        ``is_resumed`` means that the subscription began before an outage that has ended the session.
+        """
         topic = b"g" + start.group.encode() + b"\0"
         feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
         if feed is None or feed.is_confirmed:
             return
+        if is_resumed:
+            # The messages of the outage must not be marked as retained, which would let a newer value replace them.
+            for replay in feed.replays.values():
+                replay.is_new = False
         now = self._runtime.clock()
         # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
         # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.

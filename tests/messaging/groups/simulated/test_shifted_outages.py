@@ -129,3 +129,24 @@ async def test_broadcasts_that_the_trees_have_delivered_after_an_outage_are_not_
         await a.call(sender.broadcast, b"%d" % number)
         await asyncio.sleep(5)
     assert [number for number in got if number] == [1, 2]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(16))
+@directed
+async def test_a_stored_value_replaces_no_events_of_a_long_outage(mesh, seed):
+    a = await mesh.node("a")
+    b = await mesh.node("b")
+    events = await b.call(lambda: b.network.topic("readings", bytes).subscribe(last_values=True))
+    live = []
+
+    async def read():
+        async for event in events:
+            if not event.retained:
+                live.append(int(event.value))
+
+    b.call(read)
+    outage = ShiftedOutage(mesh, seed, count=20)
+    await outage.run(partial(a.network.topic("readings", bytes).publish, retain=True), outage_s=35)
+    # The stored value may arrive first, and is then not repeated unless earlier events follow it.
+    assert live[:19] == list(range(19))

@@ -188,7 +188,8 @@ class CatchUp:
         interrupted = [group_of(topic) or "" for topic, at in self.joined_at.items() if at <= interruption.at]
         for start in reply.starts:
             first = start.first
-            if any(matches(pattern, start.group) for pattern in interrupted):
+            is_resumed = any(matches(pattern, start.group) for pattern in interrupted)
+            if is_resumed:
                 first = interruption.positions.get(topic_of(start.group), first)
-            self._subscriptions.start_at(peer, start, first)
+            self._subscriptions.start_at(peer, start, first, is_resumed=is_resumed)
         self._replies.resolve(node_id, reply.request_id, reply)
