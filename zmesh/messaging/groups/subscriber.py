@@ -4,10 +4,9 @@ A *feed* is this node's subscription to one topic of one publishing peer. The pu
 the feed's *position* is the number that it expects next. The feed sends the publisher *reports*: an acknowledgement of
 its position (POSITION), or a request to retransmit missing frames (REPAIR).
 
-The publisher sends these control messages: SUBSCRIBED confirms a subscription, TAIL says how far the topic has got, and
-GONE or DROPPED says that missing messages are no longer available. Reports, control messages and retransmissions use
-the *link*, the reliable connection between two nodes. All other frames normally arrive on a SUB socket, which may lose
-them.
+The publisher sends three control messages: SUBSCRIBED confirms a subscription, TAIL says how far the topic has got, and
+GONE says that missing messages are no longer available. Reports, control messages and retransmissions use the *link*,
+the reliable connection between two nodes. All other frames normally arrive on a SUB socket, which may lose them.
 
 A *group* is a name that agents publish to. A *topic* is its form on the wire: one byte for the kind, the name, and a
 NUL. The kinds are ``GROUP`` (b"g"), ``PATTERN`` for a wildcard, and ``CONFLATED`` (b"n") for subscribers that want only
@@ -314,7 +313,7 @@ class Subscriptions:
     # -- control messages ----------------------------------------------------------------------------------------------
 
     def receive_control(self, node_id: str, control: TopicControl) -> None:
-        """Process a publisher's control message about a topic: SUBSCRIBED, TAIL, GONE or DROPPED."""
+        """Process a publisher's control message about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
         if peer is None:
             if control.topic == BROADCAST_TOPIC and not self._subscribes_to_broadcasts:
@@ -343,10 +342,6 @@ class Subscriptions:
             return
         now = self._runtime.clock()
         if control.kind is TopicControlKind.GONE:
-            self._skip_to(feed, control.position, now)
-        elif control.kind is TopicControlKind.DROPPED:
-            # The feed may have had no frame from which to learn the publisher's choice.
-            feed.is_droppable = True
             self._skip_to(feed, control.position, now)
         elif control.kind is TopicControlKind.SUBSCRIBED:
             self._subscription_confirmed(peer, feed, control, now)

@@ -178,7 +178,6 @@ class PublishedTopic(SendQueue):
     """
 
     __slots__ = (
-        "_droppable_below",
         "_encoding",
         "_frame_options",
         "_last_critical_number",
@@ -251,8 +250,6 @@ class PublishedTopic(SendQueue):
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
         self._urgent_excess_bytes = 0
         self._next_number = past.next_record
-        # The latest frame that was published with ``wait=False`` ends at this number.
-        self._droppable_below = 0
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
         self.undelivered_bytes = 0
@@ -696,9 +693,6 @@ class PublishedTopic(SendQueue):
                 self.update_room()
             elif isinstance(effect, NotifySubscriber):
                 kind = TopicControlKind[effect.signal.name]
-                is_by_choice = kind is TopicControlKind.GONE and self._droppable_below == self.machine.next_record
-                if is_by_choice and effect.node_id in self._parts.unicast.sharing_windows:
-                    kind = TopicControlKind.DROPPED
                 link.add_topic_control(TopicControl(kind, self.topic, self._runtime.incarnation, effect.position))
             elif isinstance(effect, SendRepair):
                 for frame in effect.frames:
@@ -889,8 +883,6 @@ class PublishedTopic(SendQueue):
 
     def _drop_on_crowded_paths(self, now: float, record_groups: list[TopicRecordGroup]) -> None:
         """Keep a frame from the nodes behind a crowded path, as far as the user has chosen not to wait for them."""
-        if record_groups[0].is_droppable:
-            self._droppable_below = self._next_number
         nodes = []
         for node_id, subscriber in self.machine.subscribers.items():
             subscriber.path.excuse_if_stalled(now)

@@ -267,8 +267,6 @@ class TopicControlKind(enum.IntEnum):
     REPLAY = 6
     # The subscriber asks for the next page of retained messages, starting at ``position``.
     REPLAY_MORE = 7
-    # Like GONE, for a topic whose latest frame was published with ``wait=False``. Nodes before 0.10 refuse it.
-    DROPPED = 8
 
 
 class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -188,40 +188,6 @@ async def test_stream_that_drops_by_choice_leaves_room_on_a_slow_link(mesh, choo
     assert "not arriving" not in caplog.text
 
 
-@pytest.mark.parametrize(("topics", "size"), [(20, 40_000), (100, 8000)])
-@directed
-async def test_first_events_that_are_dropped_by_choice_are_counted_and_not_logged(mesh, topics, size, caplog):
-    source, subscriber = await source_and_subscriber(mesh)
-    with slow_link(mesh, 200_000):
-        await source.publish(5 * topics, size, topics=topics, pause_s=0.002, wait=False)
-        await mesh.until(lambda: subscriber.count + subscriber.missed == 5 * topics, 60)
-    assert subscriber.got[f"rows.{topics - 1}"][0] > topics
-    assert mesh.nodes[1].statistics.lost_topic_gap == subscriber.missed
-    assert "lost" not in caplog.text
-
-
-@directed
-async def test_an_older_subscriber_is_told_that_dropped_events_are_gone(mesh):
-    source, subscriber = await source_and_subscriber(mesh)
-    old = node_of(mesh.nodes[1].network)
-    await mesh.nodes[1].call(old.own_record.change, protocol_revision=9)
-    await asyncio.sleep(1)
-    kinds = []
-    subscriptions = old.agent_manager.groups.subscriptions
-    receive_control = subscriptions.receive_control
-
-    def record(node_id, control):
-        kinds.append(control.kind.name)
-        receive_control(node_id, control)
-
-    subscriptions.receive_control = record
-    with mesh.partition("b"):
-        await source.publish(100, 100_000, pause_s=0.1, wait=False)
-    await mesh.until(lambda: subscriber.count + subscriber.missed == 100, 30)
-    assert "GONE" in kinds
-    assert "DROPPED" not in kinds
-
-
 @pytest.mark.parametrize("topics", [1, 20])
 @directed
 async def test_program_that_ends_sends_its_events_for_as_long_as_they_make_progress(mesh, topics, caplog):
