@@ -444,9 +444,9 @@ class Reader:
             return self._read_with_loader(payload)
         # Only 64-bit integers can lose digits as floats. In MessagePack, they begin with 0xCF or 0xD3.
         may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
-        if may_round and checks.may_have_rounded(self.type, value):
-            return self._read_with_loader(payload)
-        return value
+        if not may_round or (is_small and _encodes_to(value, payload)):
+            return value
+        return self._read_with_loader(payload) if checks.may_have_rounded(self.type, value) else value
 
     def _read_marked(self, payload: Payload) -> Any:
         """Read a payload that may have class names or UTC offsets, which only the loader keeps.
@@ -585,6 +585,18 @@ def _decode_declared_only(payload: Payload) -> wire.Decoded:
     decoded.names_classes = True
     decoded.is_declared_only = True
     return decoded
+
+
+def _encodes_to(value: object, payload: Payload) -> bool:
+    """Whether a decoded value has the same encoding as its payload, which shows that no integer became a float.
+
+    The bytes that begin a 64-bit integer also occur by chance, for example in 6% of all floats. For a small payload,
+    this test is several times as fast as a search of the value.
+    """
+    try:
+        return msgspec.msgpack.encode(value) == payload
+    except UNWRITABLE:
+        return False
 
 
 def _is_worth_loading(payload: Payload, error: msgspec.ValidationError, *, as_json: bool) -> bool:
