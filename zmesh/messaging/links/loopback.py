@@ -102,8 +102,6 @@ class LocalOutbox(Outbox):
     def _dispatch(self) -> None:
         """Deliver the pending records to their agents, and recalculate the room for further ones."""
         self._flush_scheduled = False
-        if not self._runtime.timers.woken_later & TimerGroup.MESSAGES:
-            self._runtime.timers.wake_later(TimerGroup.MESSAGES)
         record_groups = self.take_record_groups()
         number = self._first_undelivered
         timestamp = self._runtime.wall_ms()
@@ -119,6 +117,9 @@ class LocalOutbox(Outbox):
             held = self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account)
             if held:
                 self._add_held_bytes(account, credit_bytes * held)
+        timers = self._runtime.timers
+        if not (timers.woken | timers.woken_later) & TimerGroup.MESSAGES:
+            timers.wake_later(TimerGroup.MESSAGES)
 
         # ``refill`` marks the outbox as empty. ``update_credit`` then sets the actual room, and wakes waiting senders.
         self.refill(LOCAL_WINDOW_BYTES)

@@ -232,7 +232,7 @@ class Mailbox:
 
     # -- starting handlers ---------------------------------------------------------------------------------------------
 
-    def deliver(self, batch: Batch) -> int:
+    def deliver(self, batch: Batch) -> int:  # noqa: C901  # Splitting this hot path would add calls.
         """Start the handlers for a batch of messages, or queue the messages.
 
         Returns how many messages still use their sender's flow control credit. The mailbox releases that credit later,
@@ -242,9 +242,6 @@ class Mailbox:
             self.filter_batch(batch)
             if not batch.left:  # ``left`` counts the messages that no handler has taken yet.
                 return 0
-        timers = self._timers
-        if not timers.woken_later & TimerGroup.MESSAGES:
-            timers.wake_later(TimerGroup.MESSAGES)  # Resume the periodic checks, which sleep in an idle node.
         if self.load_observer is not None:
             self.load_observer.arrived(batch)
         batch.position = self.delivered
@@ -265,8 +262,14 @@ class Mailbox:
             elif self.backlog.held_senders:  # Some senders are under backpressure: tell them that they may send more.
                 self.backlog.passed(batch, count)
             is_busy = self._suspended or self._batches.length
-        if is_busy and not timers.woken & TimerGroup.MESSAGES:
-            timers.wake(TimerGroup.MESSAGES)  # Load reports must show a busy agent promptly.
+
+        # Resume the periodic checks, which sleep in an idle node. Load reports must show a busy agent promptly.
+        timers = self._timers
+        if is_busy:
+            if not timers.woken & TimerGroup.MESSAGES:
+                timers.wake(TimerGroup.MESSAGES)
+        elif not timers.woken_later & TimerGroup.MESSAGES:
+            timers.wake_later(TimerGroup.MESSAGES)
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
