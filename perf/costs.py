@@ -11,7 +11,7 @@ Unlike times, the counts are the same in every run and on every machine, because
 A ``zeromq send`` comes from a ZeroMQ client of ``caller``. A ``zeromq forward`` goes from that client to its own agent,
 which acknowledges it. Neither asks for a reply.
 
-Each operation is counted in a burst of 50, and at 20 per second, where every one wakes the timer checks anew. The
+Each operation is counted in a burst of 50, and at 20 per second, where few of them share the timer checks. The
 calls of the same simulation without those operations are subtracted. A call is the start of a Python function, or the
 resumption of a coroutine or generator, in zmesh or in a library that zmesh has called. The six cases of
 ``compare.py --suite cpu`` are counted only in a burst of 4,000, so that messages wait for their handlers. A task costs
