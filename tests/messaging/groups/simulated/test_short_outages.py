@@ -51,6 +51,7 @@ async def test_two_outages_lose_nothing_and_leave_no_delay(mesh, is_broadcast):
 async def test_the_log_blames_the_outage_for_what_has_left_the_history(mesh, caplog):
     a, sender, got = await listening(mesh, window_bytes=65536)
     await send_through_outage(mesh, a, lambda payload: sender.publish("readings", bytes(100_000) + payload))
+    await mesh.until(lambda: got[-1] == 99, 5)
     assert 0 < mesh.nodes[1].statistics.lost_topic_gap == 100 - len(got)
     assert got[-20:] == list(range(80, 100))
     assert "could not reach this node" in caplog.text
