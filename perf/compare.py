@@ -291,6 +291,12 @@ def summarize_rates(rows: Iterable[Row], stem: Path | None) -> int:
     return 0
 
 
+def svg_stem(text: str) -> Path:
+    """Parse the argument of ``--draw``, and check that its file can be written."""
+    runner.file_to_write(f"{text}.svg")
+    return Path(text)
+
+
 def stored_rows(path: str) -> list[Row]:
     """Parse an argument that names a file which ``--rate`` has written with ``--json``."""
     try:
@@ -330,7 +336,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser = runner.benchmark_parser(__doc__, least_runs=0)
     runner.add_choices(parser, "--rival", [*PACKAGES, "none"], "libraries besides pyzmq (default: all)")
     parser.add_argument("--write", type=Path, metavar="FILE", help="put the tables into the page FILE")
-    parser.add_argument("--draw", type=runner.file_to_write, metavar="STEM", help="draw the chart to STEM.svg")
+    parser.add_argument("--draw", type=svg_stem, metavar="STEM", help="draw the chart to STEM.svg")
     parser.add_argument("--suite", choices=["sizes", "transports", "cpu"], help="run these cases instead")
     parser.add_argument("--kind", choices=list(SIZE_KINDS), help="with --suite sizes, run only cases of this kind")
     parser.add_argument("--rate", type=runner.at_least(1), nargs="+", metavar="N", help="send N per second instead")

@@ -9,8 +9,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
+try:
+    import numpy as np
+    from numpy.typing import NDArray
+except ImportError:
+    raise SystemExit("this benchmark also sends arrays, so it needs NumPy: run 'pip install numpy'") from None
 
 import zmesh
 from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, measure_rates

@@ -306,6 +306,8 @@ def above_zero(text: str) -> float:
 def file_to_write(text: str) -> Path:
     """Parse an output path and create its directory now, so that a bad path fails before the measurement."""
     path = Path(text)
+    if path.is_dir():
+        raise argparse.ArgumentTypeError(f"{text} is a directory; name a file")
     try:
         path.parent.mkdir(exist_ok=True)
     except OSError as error:

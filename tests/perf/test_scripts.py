@@ -51,6 +51,7 @@ def test_readme_lists_every_script_once() -> None:
         (["--serve", "--rate", "5"], "--rate cannot be combined with --serve"),
         (["--scale", "0"], "0 is not a number above 0"),
         (["--json", "/dev/null/rows"], "its directory cannot be made"),
+        (["--json", "."], "is a directory; name a file"),
         (["--chart", "chart.png"], "must end in .svg"),
         (["--serve", "--peer", "beta"], "not allowed with"),
         (["--serve", "--runs", "5"], "--runs cannot be combined with --serve"),
