@@ -66,10 +66,12 @@ class Linger:
         clock = self._runtime.clock
         began_at = clock()
         queues_stalled_at = -inf
+        fewest_queued = queued
         while True:
-            queued_before = queued
             queued = self._queues.unconfirmed().total()
-            if queued < queued_before:
+            # Only a new minimum is progress, because a full member confirms events and then returns them.
+            if queued < fewest_queued:
+                fewest_queued = queued
                 queues_stalled_at = clock() + self._paths.lag_s
             are_queues_moving = queued and clock() < queues_stalled_at
             are_rounds_moving = any(map(self._is_link_moving, self._publisher.conflating_publisher.unconfirmed()))
