@@ -78,9 +78,11 @@ class CountsSilenceAsLag(TopicPublisher):
 
 
 class ReleasesForTheFastest(TopicPublisher):
-    @property
-    def acked(self) -> int:
-        return max((s.position for s in self.subscribers.values()), default=self.next_record)
+    def release(self) -> None:
+        fastest = max((s.position for s in self.subscribers.values()), default=self.next_record)
+        while self._held_frames and self._held_frames[0].first < fastest:
+            self.held_bytes -= len(self._held_frames.popleft().data)
+        super().release()
 
 
 class IgnoresGaps(TopicSubscriber[Published]):
