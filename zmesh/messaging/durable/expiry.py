@@ -27,6 +27,9 @@ from zmesh.messaging.durable.tables import InboxTable, SpanTable
 from zmesh.messaging.runtime import NodeRuntime
 
 CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so that other commits need not wait long.
+# A wait for another node's messages or answers may use this share of a TTL. The rest is left for the delivery, which
+# may be behind other messages.
+WAIT_SHARE: Final = 0.1
 
 
 def start_ttl(stored: StoredSpan, runtime: NodeRuntime) -> float:
@@ -49,6 +52,15 @@ def ttl_ms_of(stored: StoredSpan, runtime: NodeRuntime) -> int:
 def expiry_of(stored: StoredSpan, now: float, runtime: NodeRuntime) -> float | None:
     """When a span expires, on the monotonic clock that ``now`` was read from; None for never."""
     return now + _left_s(stored, runtime) if stored.expires_ms else None
+
+
+def wait_deadline(began_at: float, expiries: Iterable[float | None]) -> float:
+    """When a wait that holds back messages with these expiry times must end. It is ``inf`` if none of them expires.
+
+    This limits the waits that keep the order, or avoid repeats, across a restart. Neither is worth losing a message.
+    """
+    earliest = min((expires_at for expires_at in expiries if expires_at is not None), default=inf)
+    return began_at + WAIT_SHARE * (earliest - began_at)
 
 
 def update_expires_ms(stored: StoredSpan, runtime: NodeRuntime) -> None:

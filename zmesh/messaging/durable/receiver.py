@@ -18,6 +18,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
+from math import inf
 from typing import Final
 
 from zmesh.base.bounded import BoundedTable
@@ -28,7 +29,7 @@ from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
-from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl
+from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl, wait_deadline
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, recall_id_of
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
@@ -67,6 +68,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
+MAX_OVERTAKING: Final = 1000  # ``PathOrder`` remembers this many sequences whose TTLs have ended a wait.
 NOT_HANDLED: Final = 0  # In place of an agent's id, this says that no agent has handled a moved message here.
 NONE_COUNTED: Final = 0  # In place of a message's number, this says that no attempt of a span is counted yet.
 # At this interval, the state of sequences without messages is released.
@@ -142,7 +144,7 @@ class DurableInbox:
         self.spans = InboxSpans(self.table, self.machine)
         self._policy = InboxPolicy(runtime, locator, self.spans)
         self._losses = InboxLosses(runtime, self.spans)
-        self._path_order = PathOrder(self.spans, self.machine)
+        self._path_order = PathOrder(self.spans, self.machine, runtime.clock)
         self.letter_expiries = LetterExpiries(runtime, self.table)
         # The progress goes to the senders that keep copies: it tells them of attempts, and of ended messages.
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
@@ -251,6 +253,11 @@ class DurableInbox:
             stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
         )
 
+    async def wait_until_stored(self, agent_id: int) -> None:
+        """Wait until the messages that have arrived for an agent are committed. Raises ``JournalError``."""
+        while self.is_storing_for(agent_id):
+            await wait_for_callback(partial(self.table.payloads, []))  # An empty read waits for all earlier commits.
+
     def _committed(self, first_new_numbers: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
         now = self._runtime.clock()
         for stored in new_spans:
@@ -260,6 +267,8 @@ class DurableInbox:
                 stored.attempts[stored.first] = stored.earlier_attempts
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
         admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in new_spans]
+        if self._path_order.held_back_rows:
+            self._path_order.limit_waits(admitted)
         deliveries = self.machine.stored(now, admitted)
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
         self._apply(self.machine.answers(first_new_numbers))
@@ -518,7 +527,7 @@ class DurableInbox:
         if is_row_finished:
             self.spans.remove(stored)
             if self._path_order.held_back_rows:
-                self._path_order.row_ended.set()
+                self._path_order.changed.set()
             self.held_bytes -= stored.payload_bytes
             self._on_room()
         self._updates.record_ended(stored, span, failure, is_row_finished=is_row_finished)
@@ -547,7 +556,7 @@ class DurableInbox:
         if is_present:
             self.work.agent_registered(agent_id)
         else:
-            self._path_order.row_ended.set()
+            self._path_order.changed.set()
         self._apply(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
@@ -609,8 +618,7 @@ class DurableInbox:
 
     async def adopt(self, agent_id: int, spans: list[StoredSpan], ends: Mapping[SequenceKey, SequenceEnd]) -> None:
         """Merge sequences from another journal. The agent must get no batch meanwhile. Raises ``JournalError``."""
-        while self.is_storing_for(agent_id):
-            await wait_for_callback(partial(self.table.payloads, []))  # An empty read waits for all earlier commits.
+        await self.wait_until_stored(agent_id)
         for key, end in ends.items():
             of_sequence = [span for span in spans if (span.journal_id, agent_id, span.priority) == key]
             own_last = self.machine.last(key)
@@ -951,19 +959,26 @@ class PathOrder:
 
     An ephemeral sender has a permanent node forward its messages. If it switches from node A to node B, they arrive
     here in two sequences. A span from B is then *held back* until the earlier ones from A have ended. The same applies
-    to a sender that had the generated name A, and has B now.
+    to a sender that had the generated name A, and has B now, but there the TTLs of the held-back sequence limit the
+    wait.
     """
 
-    def __init__(self, spans: InboxSpans, machine: DurableReceiver) -> None:
+    def __init__(self, spans: InboxSpans, machine: DurableReceiver, clock: Callable[[], float]) -> None:
         self._spans = spans
         self._machine = machine
+        self._clock = clock
+        # At these times, the held-back sequences stop waiting for their sender's other names.
+        self._deadlines: dict[SequenceKey, float] = {}
+        # The messages of these sequences up to the given number have waited until such a deadline.
+        self._overtaking: BoundedTable[SequenceKey, int] = BoundedTable(MAX_OVERTAKING)
         self.held_back_rows: dict[SequenceKey, int] = {}
-        # While rows are held back, the inbox sets this event whenever it removes a row.
-        self.row_ended = asyncio.Event()
+        # While rows are held back, this event is set whenever their wait may have ended, as when a row is removed.
+        self.changed = asyncio.Event()
 
     def must_wait(self, sequence: SequenceKey, stored: StoredSpan) -> bool:
         """Whether an earlier span on another path must be delivered first."""
-        for earlier in self._spans.earlier_on_other_paths(stored):
+        across_names = stored.first > self._overtaking.get(sequence, 0)
+        for earlier in self._spans.earlier_on_other_paths(stored, across_names=across_names):
             # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
             held_back_row = self.held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
             is_stuck = held_back_row is not None and held_back_row != earlier.row
@@ -974,10 +989,29 @@ class PathOrder:
     async def wait_for_earlier_spans(self, sequence: SequenceKey, stored: StoredSpan) -> None:
         """Return when a span need not wait any more, or its agent is not served."""
         self.held_back_rows[sequence] = stored.row
+        expiries = (span.expires_at for span in self._machine.unended_spans(sequence))
+        self._deadlines[sequence] = wait_deadline(self._clock(), expiries)
         while self._machine.is_served(sequence.to_agent) and self.must_wait(sequence, stored):
-            self.row_ended.clear()
-            await self.row_ended.wait()
+            left_s = self._deadlines[sequence] - self._clock()
+            self.changed.clear()
+            try:
+                async with asyncio.timeout(None if left_s == inf else left_s):
+                    await self.changed.wait()
+            except TimeoutError:
+                self._overtaking.put(sequence, self._machine.last(sequence), as_newest=True)
+                self._deadlines[sequence] = inf
+        del self._deadlines[sequence]
         del self.held_back_rows[sequence]
+
+    def limit_waits(self, spans: Iterable[ReceivedSpan]) -> None:
+        """Take the TTLs of new spans into account, if they are queued behind a held-back one."""
+        for span in spans:
+            if span.sequence not in self._deadlines:
+                continue
+            deadline = wait_deadline(self._clock(), [span.expires_at])
+            if deadline < self._deadlines[span.sequence]:
+                self._deadlines[span.sequence] = deadline
+                self.changed.set()
 
 
 class MovedMessages:

@@ -42,7 +42,7 @@ from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.bookmarks.recovery import KeptRecovery
 from zmesh.messaging.durable.bookmarks.work import WorkRecovery
-from zmesh.messaging.durable.expiry import StoredExpiries
+from zmesh.messaging.durable.expiry import StoredExpiries, wait_deadline
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
@@ -380,13 +380,21 @@ class DurableMessages:
         return await wait_for_callback(partial(self._journal.submit, summarize))
 
     def _await_move(self, arrived: PendingBatch) -> None:
-        if arrived.held_since is None:
-            arrived = arrived._replace(held_since=self._runtime.clock())
+        held_since = self._runtime.clock() if arrived.held_since is None else arrived.held_since
+        arrived = arrived._replace(held_since=held_since)
         self._awaiting_bytes += size_of(arrived.batch)
         if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
             arrived.release()
             arrived = arrived._replace(release=lambda: None)
-        self._awaiting_moves.setdefault(arrived.batch.journal_id, []).append(arrived)
+        waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
+        waiting.append(arrived)
+        if self._moves is not None:
+            spans = arrived.batch.spans or arrived.batch.messages
+            deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
+            # A sender's batches all wait for the moves of the first one's agents.
+            first = waiting[0].batch
+            for span in first.spans or first.messages:
+                self._moves.limit_fetch(span.to_agent, deadline)
 
     def _resume_after_move(self) -> None:
         for batches in self._awaiting_moves.values():

@@ -261,15 +261,20 @@ class InboxSpans:
         for key in self._sender_keys.pop(stored.row, ()):
             _remove_from_path(self._by_sender, key, stored)
 
-    def earlier_on_other_paths(self, stored: StoredSpan) -> list[StoredSpan]:
-        """The oldest span on each other path from the same sender, if it was sent before this span."""
-        if self._leftovers and not stored.target and (leftovers := self._earlier_leftovers(stored)):
-            return leftovers
-        for key in self._sender_keys.get(stored.row, ()):
-            if len(self._by_sender[key]) > 1:
-                earlier = _earlier_among(self._by_sender[key], stored)
-                if found := [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]:
-                    return found
+    def earlier_on_other_paths(self, stored: StoredSpan, *, across_names: bool = True) -> list[StoredSpan]:
+        """The oldest span on each other path from the same sender, if it was sent before this span.
+
+        With ``across_names``, that includes the spans that the sender has sent under other generated node names.
+        """
+        if across_names:
+            if self._leftovers and not stored.target and (leftovers := self._earlier_leftovers(stored)):
+                return leftovers
+            for key in self._sender_keys.get(stored.row, ()):
+                if len(self._by_sender[key]) > 1:
+                    earlier = _earlier_among(self._by_sender[key], stored)
+                    found = [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]
+                    if found:
+                        return found
         paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
         if len(paths) < 2:
             return []

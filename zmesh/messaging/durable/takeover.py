@@ -21,6 +21,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Capability, has_generated_name
+from zmesh.messaging.durable.expiry import wait_deadline
 from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
     HELD,
@@ -112,7 +113,8 @@ class OrphanedWork:
                 del previously_orphaned[sequence]  # The sender now gets its time to reassign the work.
             since = self._orphaned_since[sequence] = previously_orphaned.get(sequence, now)
             # The sender may have reassigned the work before it stopped, so try to ask it.
-            must_ask = not (is_sender_up or is_served) and now - since < SUSPENSION_S
+            ask_until = min(since + SUSPENSION_S, wait_deadline(since, (span.expires_at for span in unended)))
+            must_ask = not (is_sender_up or is_served) and now < ask_until
             if must_ask and self._outbox.acks.request_revival(sender):
                 self._reviving.add(sequence)
                 continue

@@ -40,7 +40,7 @@ from typing import Final, NamedTuple
 from zmesh.base.bounded import BoundedTable
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
-from zmesh.messaging.durable.expiry import expiry_of
+from zmesh.messaging.durable.expiry import expiry_of, wait_deadline
 from zmesh.messaging.durable.locator import (
     AgentLocator,
     GroupQueue,
@@ -325,8 +325,15 @@ class WorkQueue:
         if oldest.to_agent not in self._holder_deadlines:
             if not self._has_substitute(stored):
                 return True  # The wait begins when it delays anything.
-            self._holder_deadlines[oldest.to_agent] = now + self._holder_wait_s
+            # Only the next check notices that the wait has ended.
+            ttl_deadline = wait_deadline(now, self._expiries_of(oldest.to_agent, now)) - CHECK_S
+            self._holder_deadlines[oldest.to_agent] = min(now + self._holder_wait_s, ttl_deadline)
         return now < self._holder_deadlines[oldest.to_agent]
+
+    def _expiries_of(self, agent_id: int, now: float) -> Iterator[float | None]:
+        for (to_agent, _, _), spans in self._workload.spans.items():
+            if to_agent == agent_id:
+                yield from (expiry_of(self._spans.stored[span], now, self._runtime) for span in spans)
 
     def _has_substitute(self, stored: StoredSpan) -> bool:
         target = decode_target(stored.target)

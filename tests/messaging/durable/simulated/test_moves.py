@@ -374,12 +374,10 @@ async def test_index_names_an_agent_before_its_first_page_is_stored(mesh):
 async def test_ttl_runs_while_a_message_waits_for_a_move(mesh):
     shop, _, first, second, packer = await stuck_packer(mesh, 4)
     await second.leave()  # Its process keeps the name.
-    await packer.register(first)
-    await shop.send([99], ttl_ms=4000)
-    await shop.send([4], ttl_ms=9000)
-    await asyncio.sleep(6)
-    second.host.kill()
-    await packer.expect(mesh, range(5))
+    await packer.register(first, work_s=9.5)
+    await shop.send([4])
+    await shop.send([99], ttl_ms=10_000)  # It waits a second for the move, and then for the handler.
+    await packer.expect(mesh, [0, 1, 2, 4], 12.0)
 
 
 @unhurried

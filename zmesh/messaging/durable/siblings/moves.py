@@ -19,13 +19,14 @@ import asyncio
 from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from itertools import count
+from math import inf
 from typing import Any, Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import stored_span
-from zmesh.messaging.durable.expiry import ttl_ms_of
+from zmesh.messaging.durable.expiry import ttl_ms_of, wait_deadline
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.siblings.index import InboxIndex, end_of
@@ -52,6 +53,31 @@ POLL_S: Final = 0.1
 OFFER_S: Final = 1.0
 # A move is given up after this long without progress, so that a suspended program cannot block another one.
 MOVE_TIMEOUT_S: Final = 15.0
+# The report of a fetch that was given up ends with one of these.
+STUCK: Final = "check whether that node's program is suspended or stuck"
+SHORT_TTL: Final = f"their TTL allows no longer wait, so use a longer one if the order matters, and {STUCK}"
+
+# A move gets the messages about its agent through a queue of (node, message). None only ends the current poll.
+Received = asyncio.Queue[tuple[str, InboxMove] | None]
+
+
+class Fetch:
+    """What the agent's node knows of one fetch, and when the TTLs of the messages that it holds back end it."""
+
+    def __init__(self, request: InboxMove, lasts_until: float) -> None:
+        self.request = request
+        self.answers: dict[str, MoveStep] = {}
+        # These siblings have sent pages. They keep their copies until their final answer.
+        self.handing_over: set[str] = set()
+        self.ttl_deadline = inf
+        self._lasts_until = lasts_until  # No TTL ends the fetch before this time.
+
+    @property
+    def ends_at(self) -> float:
+        """When to give up for a TTL. A hand-over is not interrupted, because its pages would be handled twice."""
+        if any(name not in self.answers for name in self.handing_over):
+            return inf
+        return max(self.ttl_deadline, self._lasts_until)
 
 
 class InboxMoves:
@@ -82,8 +108,8 @@ class InboxMoves:
         self._on_moved = on_moved
         self._ids = count(runtime.incarnation)
         self._moves: dict[int, asyncio.Task[None]] = {}
-        # Each move gets the messages about its agent through a queue of (node, message).
-        self._received: dict[int, asyncio.Queue[tuple[str, InboxMove]]] = {}
+        self._received: dict[int, Received] = {}
+        self._fetches: dict[int, Fetch] = {}
         self._offering: asyncio.Task[None] | None = None
         self._is_closed = False
         # No sibling has anything for these agents of this node.
@@ -123,6 +149,13 @@ class InboxMoves:
             must_wait = must_wait or agent_id in self._moves
         return None if must_wait else refused
 
+    def limit_fetch(self, agent_id: int, deadline: float) -> None:
+        """Have an agent's fetch, if any, stop waiting for siblings at ``deadline``, which a message's TTL has set."""
+        fetch = self._fetches.get(agent_id)
+        if fetch is not None and deadline < fetch.ttl_deadline:
+            fetch.ttl_deadline = deadline
+            self._received[agent_id].put_nowait(None)
+
     def receive(self, node_id: str, move: InboxMove) -> None:
         agent_id = move.to_agent
         if not self._locator.shares_inboxes(self._runtime.node_id, node_id):
@@ -131,7 +164,8 @@ class InboxMoves:
             self._answer_fetch(node_id, move)
         elif move.step is MoveStep.OFFER:
             if self._is_here(agent_id):
-                self._start_fetch(agent_id)
+                # The sibling gets time to answer, or a stream of messages with short TTLs would end every fetch.
+                self._start_fetch(agent_id, min_wait_s=POLL_S)
         elif agent_id in self._received:
             self._received[agent_id].put_nowait((node_id, move))
 
@@ -145,6 +179,7 @@ class InboxMoves:
         def finish(task: asyncio.Task[None]) -> None:
             del self._moves[agent_id]
             del self._received[agent_id]
+            self._fetches.pop(agent_id, None)
             if task.cancelled() or self._is_closed:
                 return
             if task.exception() is not None:
@@ -164,17 +199,21 @@ class InboxMoves:
 
     # -- on the agent's node -------------------------------------------------------------------------------------------
 
-    def _start_fetch(self, agent_id: int) -> None:
+    def _start_fetch(self, agent_id: int, min_wait_s: float = 0.0) -> None:
         if agent_id in self._moves:
             return
         if self._machine is not None and self._index is not None and not self._locator.has_random_id(agent_id):
-            self._start(agent_id, self._fetch(agent_id, self._machine, self._index), is_fetch=True)
+            request = InboxMove(MoveStep.FETCH, agent_id, next(self._ids))
+            fetch = self._fetches[agent_id] = Fetch(request, self._runtime.clock() + min_wait_s)
+            self._start(agent_id, self._fetch(fetch, self._machine, self._index), is_fetch=True)
         elif self._is_here(agent_id):
             self.complete.add(agent_id)
 
-    async def _fetch(self, agent_id: int, machine: MachineJournals, index: InboxIndex) -> None:
-        request = InboxMove(MoveStep.FETCH, agent_id, next(self._ids))
-        answers: dict[str, MoveStep] = {}
+    async def _fetch(self, fetch: Fetch, machine: MachineJournals, index: InboxIndex) -> None:
+        request = fetch.request
+        answers = fetch.answers
+        agent_id = request.to_agent
+        await self._limit_by_stored_messages(agent_id)
         timeout_s = self._runtime.with_min_wait(MOVE_TIMEOUT_S)
         deadline = self._runtime.clock() + timeout_s
         while missing := {name: each for name, each in (await machine.journals()).items() if name not in answers}:
@@ -183,24 +222,37 @@ class InboxMoves:
                 self.may_store_once[agent_id] = False
                 return
             if self._runtime.clock() >= deadline:
-                self._report_timeout(agent_id, missing)
+                self._report_timeout(agent_id, missing, STUCK)
                 break
             await index.claim(agent_id)
             try:
                 for name, summary in missing.items():
                     if await self._ask(name, summary, request, machine):
                         answers[name] = MoveStep.DONE
-                if await self._store_answers(request, missing, answers):
+                if await self._store_answers(fetch, missing):
                     deadline = self._runtime.clock() + timeout_s
             except JournalError as error:
                 reason = f"cannot store the durable messages that agent {agent_id} has on another node: {error}"
                 self._runtime.incidents.report(IncidentKind.JOURNAL_FAILED, source="moved messages", reason=reason)
                 await asyncio.sleep(OFFER_S)
+            if self._runtime.clock() >= fetch.ends_at:
+                self._report_timeout(agent_id, (name for name in missing if name not in answers), SHORT_TTL)
+                break
         await index.claim(agent_id)
         if self._is_here(agent_id) and MoveStep.IN_USE not in answers.values():
             self.complete.add(agent_id)
         else:
             self.may_store_once[agent_id] = True
+
+    async def _limit_by_stored_messages(self, agent_id: int) -> None:
+        """Take the TTLs in this node's inbox into account, because a fetch also holds back those messages."""
+        with suppress(JournalError):
+            await self._inbox.wait_until_stored(agent_id)
+        machine = self._inbox.machine
+        if machine.has_messages(agent_id):
+            sequences = (key for key in machine.sequences if key.to_agent == agent_id)
+            expiries = (span.expires_at for key in sequences for span in machine.waiting_spans(key))
+            self.limit_fetch(agent_id, wait_deadline(self._runtime.clock(), expiries))
 
     async def _ask(
         self, name: str, summary: JournalSummary | None, request: InboxMove, machine: MachineJournals
@@ -224,11 +276,14 @@ class InboxMoves:
         self._acks.send_move(name, request)
         return False
 
-    async def _store_answers(self, request: InboxMove, asked: Iterable[str], answers: dict[str, MoveStep]) -> bool:
+    async def _store_answers(self, fetch: Fetch, asked: Iterable[str]) -> bool:
         """Store what arrives, until all have answered or are silent. Returns whether anything has arrived."""
+        request = fetch.request
+        answers = fetch.answers
         has_progressed = False
         while any(name not in answers for name in asked):
-            received = await _next_within_poll(self._received[request.to_agent])
+            timeout_s = min(POLL_S, fetch.ends_at - self._runtime.clock())
+            received = await _next_within(self._received[request.to_agent], timeout_s)
             if received is None:
                 break
             name, move = received
@@ -237,6 +292,7 @@ class InboxMoves:
             await self._store(move)
             has_progressed = True
             if move.step is MoveStep.PAGE:
+                fetch.handing_over.add(name)
                 self._acks.send_move(name, InboxMove(MoveStep.STORED, move.to_agent, move.request_id, move.page_id))
             else:
                 answers[name] = move.step
@@ -255,11 +311,11 @@ class InboxMoves:
                 spans.append(stored_span(batch, moved.span, moved.options, moved.from_node, wall_ms, is_own=True))
         await self._inbox.adopt(move.to_agent, spans, ends)
 
-    def _report_timeout(self, agent_id: int, names: Iterable[str]) -> None:
+    def _report_timeout(self, agent_id: int, names: Iterable[str], advice: str) -> None:
         for name in names:
             reason = (
                 f"node {name} may have earlier durable messages for agent {agent_id}, but has not handed them over, "
-                "so the agent gets newer ones first: check whether that node's program is suspended or stuck"
+                f"so the agent gets newer ones first: {advice}"
             )
             self._runtime.incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 
@@ -324,14 +380,14 @@ class InboxMoves:
         confirmation = node_id, InboxMove(MoveStep.STORED, agent_id, request.request_id, page_id)
         # The shorter timeout leaves time for another try, before the agent's node gives up.
         deadline = self._runtime.clock() + self._runtime.with_min_wait(MOVE_TIMEOUT_S) / 3
-        while await _next_within_poll(self._received[agent_id]) != confirmation:
+        while await _next_within(self._received[agent_id], POLL_S) != confirmation:
             if self._new_home(agent_id) != node_id or self._runtime.clock() >= deadline:
                 raise TimeoutError
 
 
-async def _next_within_poll(queue: asyncio.Queue[tuple[str, InboxMove]]) -> tuple[str, InboxMove] | None:
+async def _next_within(queue: Received, timeout_s: float) -> tuple[str, InboxMove] | None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(POLL_S):
+        async with asyncio.timeout(timeout_s):
             return await queue.get()
     return None
 
