@@ -507,27 +507,62 @@ async def test_state_of_a_killed_program_returns_after_its_resume_window(mesh):
     assert (await reader.get("plan"), revived(desk)) == (b"done", ["desk/2"])
 
 
+ROOMS = range(8)
+
+
+async def set_all_rooms(network, value):
+    for room in ROOMS:
+        await network.topic(f"setpoint.{room}", int).publish(value, retain=True)
+
+
+async def first_values(network):
+    """Each topic has its own server, so some of the values come from other machines."""
+
+    async def first_value(room):
+        async with network.topic(f"setpoint.{room}", int).subscribe(last_values=True) as events:
+            return (await events.receive(5)).value
+
+    return set(await asyncio.gather(*map(first_value, ROOMS)))
+
+
 @directed
 async def test_first_retained_value_includes_the_reader_s_own_disk(mesh):
     machines = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
-
-    def publish(program, value):
-        return program.call(lambda: program.network.topic("setpoint", int).publish(value, retain=True))
-
-    async def first_value(network):
-        async with network.topic("setpoint", int).subscribe(last_values=True) as events:
-            return (await events.receive(5)).value
-
     for value, machine in enumerate(machines):
         alone = await start(mesh, machine)
-        await publish(alone, value)
+        await alone.call(set_all_rooms, alone.network, value)
         await asyncio.sleep(3)
         await alone.stop()
         others = [await start(mesh, other) for other in machines if other is not machine]
         await asyncio.sleep(3)
         reader = await start(mesh, machine)
-        assert await reader.call(first_value, reader.network) == value
+        assert await reader.call(first_values, reader.network) == {value}
         await asyncio.gather(*(program.stop() for program in (reader, *others)))
+
+
+@pytest.mark.parametrize(("pause_s", "slowness_s"), [(1, 0), (1, 0.005), (0.3, 0.005)])
+@directed
+async def test_first_retained_value_includes_the_disk_of_a_sibling_that_starts_too(mesh, pause_s, slowness_s):
+    desk, *others = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
+    first, *peers, last = [await start(mesh, machine) for machine in (desk, *others, desk)]
+    await first.put("plan", b"open", QUORUM)
+    await first.call(set_all_rooms, first.network, 18)
+    await asyncio.sleep(8)
+    for program in *peers, first:
+        await program.stop()
+    await last.call(set_all_rooms, last.network, 21)
+    await asyncio.sleep(1)
+    await last.stop()
+    last.host.slow_down(slowness_s)
+    for machine in others:
+        await start(mesh, machine)
+        await asyncio.sleep(pause_s)
+
+    async def read():
+        reader = await start(mesh, desk)
+        return await reader.call(first_values, reader.network)
+
+    assert await asyncio.gather(*(read() for _ in range(3))) == [{21}] * 3
 
 
 POLICY = """

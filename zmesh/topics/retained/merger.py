@@ -135,7 +135,7 @@ class RetainedMerger:
         """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
         await self._node.initial_sync.wait_until_complete()
         if not self._node.config.client:
-            await self._node.state_host.weak.has_shared_writes.wait()
+            await self._node.state_host.weak.wait_until_machine_has_shared()
         for _ in range(FIRST_READ_ATTEMPTS):
             has_succeeded = await self._read(pattern)
             if has_succeeded:
