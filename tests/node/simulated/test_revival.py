@@ -565,6 +565,29 @@ async def test_first_retained_value_includes_the_disk_of_a_sibling_that_starts_t
     assert await asyncio.gather(*(read() for _ in range(3))) == [{21}] * 3
 
 
+@pytest.mark.parametrize("pause_s", [0.25, 0.3, 0.35])
+@directed
+async def test_first_retained_value_is_right_while_its_server_guesses_the_placement(mesh, pause_s):
+    """The only voter learns first that it is the only replica, and so stops passing its data to the others."""
+    desk, lamp, shed = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
+    writer, *peers = [await start(mesh, machine) for machine in (desk, lamp, shed)]
+    await writer.put("plan", b"open", QUORUM)
+    await writer.call(set_all_rooms, writer.network, 18)
+    await asyncio.sleep(1)
+    for program in peers:
+        await program.stop()
+        await asyncio.sleep(1)
+    await writer.call(set_all_rooms, writer.network, 21)
+    await asyncio.sleep(0.1)
+    await writer.stop()
+    await start(mesh, lamp)
+    await asyncio.sleep(2.2 + pause_s)
+    await start(mesh, shed)
+    await asyncio.sleep(pause_s)
+    reader = await start(mesh, desk)
+    assert await reader.call(first_values, reader.network) == {21}
+
+
 POLICY = """
 [servers]
 nodes = ["desk"]

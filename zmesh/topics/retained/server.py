@@ -246,6 +246,7 @@ class RetainedServer:
         if not self._runtime.access.may(node_id, Act.WATCH, request.pattern):
             return self._refusal(request)
         await self._update_indexes(request.cursors)
+        await self._include_writes_of(node_id, [number for number, cursor in request.cursors.items() if not cursor])
         now_ms = self._clock.now_us() // 1000
         values: list[RetainedValue] = []
         cursors: dict[int, int] = {}
@@ -265,6 +266,17 @@ class RetainedServer:
                     values.append(value)
                     size += value.size
         return ServerReply(request.request_id, now_ms, values=values, cursors=cursors)
+
+    async def _include_writes_of(self, reader: str, shard_numbers: Iterable[int]) -> None:
+        """Before a first read, merge what a reader that has just returned has on its disk.
+
+        The reader has passed that to the replicas, but this node may not know them yet, and guess other ones.
+        """
+        replicator = self._store.replicator
+        behind = [number for number in shard_numbers if replicator.has_unmerged_copy(reader, number)]
+        if behind:
+            await asyncio.gather(*(replicator.confirm_merged(number, (reader,)) for number in behind))
+            await self._update_indexes(behind)
 
     def _with_corrected_ttl(self, shard_number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
         """Return ``value`` with a longer ttl if the shared clock has jumped forward since the value was written.
