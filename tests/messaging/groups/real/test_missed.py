@@ -47,7 +47,7 @@ async def test_a_process_that_is_stopped_counts_what_it_missed_when_it_continues
             await last.delivered(PATIENCE_S)
             stopped.signal(signal.SIGSTOP)
             for number in range(10, 4000):
-                await publisher.publish("log", number_payload(number, 10 * KIB))  # waits until it has lost its say
+                await publisher.publish("log", number_payload(number, 50 * KIB))  # waits until it has lost its say
                 await asyncio.sleep(0)  # a frame for each, so that they are more than ZeroMQ's queue takes
             assert a.statistics().lost_lagging_subscriber == 1
             stopped.signal(signal.SIGCONT)
