@@ -79,10 +79,11 @@ class CountsSilenceAsLag(TopicPublisher):
 
 class ReleasesForTheFastest(TopicPublisher):
     def release(self) -> None:
-        fastest = max((s.position for s in self.subscribers.values()), default=self.next_record)
-        while self._held_frames and self._held_frames[0].first < fastest:
-            self.held_bytes -= len(self._held_frames.popleft().data)
+        everyone = self.subscribers
+        fastest = sorted(everyone, key=lambda name: everyone[name].position)[-1:]
+        self.subscribers = {name: everyone[name] for name in fastest}
         super().release()
+        self.subscribers = everyone
 
 
 class IgnoresGaps(TopicSubscriber[Published]):
