@@ -16,11 +16,12 @@ from tests.subjects.topic_plans import Plan, Style, SubscriberPlan, Trouble
 from zmesh import Loss, LossCause, Overflow
 from zmesh.testing import Checker, Host, World
 
-# The manual's limits, in windows: what a publisher keeps for absent subscribers, what is in flight to one node, and
-# what a node holds for a hung subscriber.
+# The manual's limits, in windows: what a publisher keeps for absent subscribers, what is in flight to one node, what
+# a node holds for a hung subscriber, and what may still arrive from each publisher then.
 KEPT_WINDOWS: Final = 32
-IN_FLIGHT_WINDOWS: Final = 8
+IN_FLIGHT_WINDOWS: Final = 32
 HELD_WINDOWS: Final = 32
+LATE_WINDOWS: Final = 8
 # A publisher's history does not depend on the window. It is larger for the first seconds of new topics.
 HISTORY_BYTES: Final = 4 * 1024 * 1024
 EARLY_HISTORY_BYTES: Final = 32 * 1024 * 1024
@@ -332,7 +333,7 @@ class BoundedMemory(TopicChecker):
             if any(subscriber.queue for subscriber in plan.subscribers):
                 windows += KEPT_WINDOWS
         if any(subscriber.node == node for subscriber in plan.subscribers):
-            windows += HELD_WINDOWS + IN_FLIGHT_WINDOWS * len(plan.publishers)
+            windows += HELD_WINDOWS + LATE_WINDOWS * len(plan.publishers)
         for subscriber in plan.subscribers:
             if subscriber.newest and node in (subscriber.node, *plan.publishers):
                 events += 2 * plan.topics * len(plan.publishers)

@@ -129,8 +129,10 @@ class Publisher:
         self._away = away
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
+        lag_s = runtime.with_min_wait(LAG_LIMIT_S)
+        self.paths = SubscriberPaths(runtime.window_bytes, lag_s, away, unicast.sharing_windows)
         # Messages that are too large for the PUB socket go to each subscriber over its own link.
-        self._large = LargeMessages(runtime, links, unicast, away)
+        self._large = LargeMessages(runtime, links, unicast, self.paths)
         # In a large mesh, other nodes forward the broadcasts along spanning trees.
         self._trees = trees
         self._queues = queues
@@ -165,8 +167,6 @@ class Publisher:
         # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away, self.choices)
         positions = PositionRequests(runtime, links)
-        lag_s = runtime.with_min_wait(LAG_LIMIT_S)
-        self.paths = SubscriberPaths(runtime.window_bytes, lag_s, away, unicast.sharing_windows)
         self._shared_windows = SharedWindows(runtime, self.paths)
         self.kept = KeptFrames(runtime.window_bytes)
         self._parts = TopicParts(
@@ -745,7 +745,7 @@ class Publisher:
                 topic.machine.excuse_pause(now, now - at)
             if self.choices.by_node:
                 self._keep_waiting_for_blocking(topic, now)
-            topic.notify_subscribers(topic.machine.handle_timeout(now))
+            topic.handle_timeout(now)
             due = topic.machine.next_deadline()
             if due is None:
                 del self._awaiting_acks[topic]

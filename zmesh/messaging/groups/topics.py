@@ -84,7 +84,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.kept_frames import HeldFrame, KeptFrames, LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.paths import SubscriberPaths
+from zmesh.messaging.protocol.paths import SMALL_MESSAGE_BYTES, SubscriberPaths
 from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
 from zmesh.messaging.protocol.topic_codec import WaitingChoice
 from zmesh.messaging.protocol.topics import (
@@ -676,6 +676,12 @@ class PublishedTopic(SendQueue):
         self.check_soon()
         return start
 
+    def handle_timeout(self, now: float) -> None:
+        self.notify_subscribers(self.machine.handle_timeout(now))
+        if self.waiters.length:
+            # The topic may have gained room, because its frames have been queued on a path for long.
+            self.update_room()
+
     def check_soon(self) -> None:
         """Look for subscribers that are behind at the next tick, unless a check is scheduled."""
         if self not in self._parts.awaiting_acks:
@@ -870,6 +876,17 @@ class PublishedTopic(SendQueue):
             return -self._urgent_excess_bytes
         self._urgent_excess_bytes = 0
         return room if room < room_here else room_here
+
+    def fits_path_reserve(self, size: int) -> bool:
+        """Whether a message of ``size`` bytes need not wait, because it is small, and only full paths hold it back."""
+        parts = self._parts
+        if size > SMALL_MESSAGE_BYTES or self.waiters or self.closed is not None or parts.history.is_full:
+            return False
+        room = min(self.machine.room_bytes, self._runtime.window_bytes - self._local_backlog_bytes)
+        if parts.throttles.groups:
+            room = min(room, parts.throttles.room_bytes(self.origin.group))
+        paths = [parts.paths.full[node_id] for node_id in self._full_paths()]
+        return room > self.pending_bytes and bool(paths) and all(path.has_reserve for path in paths)
 
     def _full_paths(self) -> list[str]:
         """Return the subscribing nodes whose shared window is full, except those that have chosen to drop."""

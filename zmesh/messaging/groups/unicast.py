@@ -13,7 +13,7 @@ The PUB socket sends each frame whole, to every subscriber of the topic. A link 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -31,7 +31,7 @@ from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, RetainedPage, encode, encode_retained
 from zmesh.messaging.protocol.kept_frames import LargeFrame
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.paths import SHARED_WINDOWS
+from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topic_subscriber import ROOM_WINDOWS
 from zmesh.messaging.runtime import NodeRuntime
@@ -41,9 +41,9 @@ HIGH: Final = int(MessagePriority.HIGH)
 # A published frame starts with its topic name. The name and this many further bytes identify the frame, so they are
 # used to detect duplicate retransmissions.
 FRAME_ID_BYTES: Final = 40
-# The frames of all topics that are in flight over one link may fill this many windows. The shared window stays below
-# that, so only an outage reaches it. The subscriber then asks again.
-MAX_NODE_WINDOWS: Final = SHARED_WINDOWS + 4
+# The frames of all topics that wait on one link may exceed what is in flight on its path by this many windows. Only
+# retransmissions reach that limit, and the subscriber then asks again.
+SPARE_WINDOWS: Final = 4
 
 
 class UnicastChannel:
@@ -159,12 +159,13 @@ class LargeMessages:
     This class also sends retransmissions in the background when a link is congested.
     """
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, paths: SubscriberPaths) -> None:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
-        # These peers are dead or have left the mesh. The caller keeps the collection up to date.
-        self._away = away
+        self._paths = paths
+        # These peers are dead or have left the mesh.
+        self._away = paths.away
         # This maps (node, topic) to ``{frame id: size}`` for the unacknowledged frames. The frame id serves to detect
         # duplicates, and is one of these:
         # - the first message number, for a published frame
@@ -210,7 +211,9 @@ class LargeMessages:
         if priority >= HIGH or link.node_id not in self._unicast.sharing_windows:
             return True
         waiting_bytes = self._bytes_by_node.get(link.node_id, 0) + link.queued_repair_bytes
-        return waiting_bytes < MAX_NODE_WINDOWS * self._runtime.window_bytes
+        path = self._paths.by_node.get(link.node_id)
+        needed_bytes = 0 if path is None else path.in_flight_bytes - path.excused_bytes
+        return waiting_bytes < max(needed_bytes, self._paths.growth_bytes) + SPARE_WINDOWS * self._runtime.window_bytes
 
     def send_retained_page(self, node_id: str, topic: bytes, id_prefix: str, page: RetainedPage) -> None:
         """Send a page of retained messages. If it exceeds the node's size limit, send it without its message."""

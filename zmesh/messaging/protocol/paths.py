@@ -15,8 +15,14 @@ from typing import Final, NamedTuple
 
 from zmesh.messaging.protocol.kept_frames import KEPT_WINDOWS
 
-# The frames in flight to one node may fill this many windows, which is 32 MiB by default.
-SHARED_WINDOWS: Final = 8
+# Only messages up to this size may use the last windows, so that bulk topics cannot stop a control loop.
+SMALL_MESSAGE_BYTES: Final = 4096
+RESERVED_WINDOWS: Final = 2
+# The frames in flight to one node may fill this many windows, which is 120 MiB by default. With the reserve, they
+# still fit into what is kept if an outage begins.
+SHARED_WINDOWS: Final = KEPT_WINDOWS - RESERVED_WINDOWS
+# The backlog of an outage may always grow by this many windows before publishing waits.
+GROWTH_WINDOWS: Final = 8
 # A frame that has arrived within this time has delayed no other frame noticeably.
 PROMPT_ARRIVAL_S: Final = 0.1
 
@@ -31,9 +37,9 @@ class Arrival(NamedTuple):
 class SubscriberPath:
     """What is in flight to one node, in all topics, and how that has progressed.
 
-    The path's window is full when ``in_flight_bytes`` exceed the *excused* bytes by ``SHARED_WINDOWS`` windows. The
-    backlog of an outage is excused, so that publishing does not wait while the node catches up. The excused bytes
-    shrink with the backlog, so publishing still cannot outrun the path for long.
+    The path is full when ``in_flight_bytes`` reach ``SHARED_WINDOWS`` windows, and exceed the *excused* bytes by
+    ``GROWTH_WINDOWS`` windows. The backlog of an outage is excused, so that publishing does not wait while the node
+    catches up. The excused bytes shrink with the backlog, so publishing still cannot outrun the path for long.
     """
 
     __slots__ = (
@@ -42,16 +48,16 @@ class SubscriberPath:
         "arrived_at",
         "busy_at",
         "excused_bytes",
+        "growth_bytes",
         "in_flight_bytes",
         "node_id",
         "progress_at",
-        "window_bytes",
         "withheld_topics",
     )
 
     def __init__(self, node_id: str, paths: SubscriberPaths) -> None:
         self.node_id = node_id
-        self.window_bytes = paths.window_bytes
+        self.growth_bytes = paths.growth_bytes
         self.in_flight_bytes = 0
         self.excused_bytes = 0
         # Data was last seen to arrive at this time, or the path was empty until then.
@@ -68,7 +74,12 @@ class SubscriberPath:
 
     @property
     def room_bytes(self) -> int:
-        return self.window_bytes + self.excused_bytes - self.in_flight_bytes
+        return max(self._paths.window_bytes, self.excused_bytes + self.growth_bytes) - self.in_flight_bytes
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether a small message still fits, even if the path is full."""
+        return self.room_bytes + self._paths.reserve_bytes > 0
 
     @property
     def reports_arrivals(self) -> bool:
@@ -82,8 +93,8 @@ class SubscriberPath:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether half of the window is in use. The rest is reserved for the topics whose publishers wait."""
-        return 2 * self.room_bytes <= self.window_bytes and self.reports_arrivals
+        """Whether so much is in flight that the rest of the window is left to the topics whose publishers wait."""
+        return 2 * (self.in_flight_bytes - self.excused_bytes) >= self.growth_bytes and self.reports_arrivals
 
     def is_stalled(self, now: float) -> bool:
         return self.node_id in self._paths.away or now >= max(self.arrived_at, self.progress_at) + self._paths.lag_s
@@ -140,6 +151,8 @@ class SubscriberPaths:
         report arrivals are ``reporting``.
         """
         self.window_bytes = SHARED_WINDOWS * window_bytes
+        self.reserve_bytes = RESERVED_WINDOWS * window_bytes
+        self.growth_bytes = GROWTH_WINDOWS * window_bytes
         self.limit_bytes = KEPT_WINDOWS * window_bytes
         self.lag_s = lag_s
         self.away = away

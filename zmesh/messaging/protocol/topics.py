@@ -61,7 +61,7 @@ TAIL_WAIT: Final = Backoff(0.2, 2.0)
 # The signal therefore also waits for the time that the held frames need at this rate, up to ``MAX_TRANSIT_S``.
 SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # A lost frame must be repaired well within ``LAG_LIMIT_S``.
-# Publishing to a topic also waits while this many of its frames are unacknowledged.
+# Publishing to a topic also waits while this many of its frames are unacknowledged, unless they are queued on a path.
 MAX_HELD_FRAMES: Final = 512
 # The pages of all topics in which a node is catching up fill one window together, with at most this many frames.
 MAX_PAGED_FRAMES: Final = 4096
@@ -236,9 +236,18 @@ class TopicPublisher:
     @property
     def room_bytes(self) -> int:
         """How many bytes may be published before the slowest subscriber must catch up."""
-        if len(self._held_frames) >= MAX_HELD_FRAMES:
-            return 0
-        return self._window - self.held_bytes
+        if len(self._held_frames) < MAX_HELD_FRAMES:
+            return self._window - self.held_bytes
+        if any(map(self._is_queued_for, self.subscribers.values())):
+            # A stream of small messages would otherwise stop until the backlog of the other topics has arrived.
+            return max(0, self._window - self.held_bytes - len(self._held_frames) * FRAME_OVERHEAD_BYTES)
+        return 0
+
+    def _is_queued_for(self, subscriber: _Subscriber) -> bool:
+        """Whether the oldest held frame is in flight to a node whose path has delivered others for the lag limit."""
+        oldest = self._held_frames[0]
+        is_in_flight = subscriber.arrived <= oldest.first and not subscriber.lagging
+        return is_in_flight and subscriber.path.arrived_at >= oldest.at + self._lag_s
 
     def published(  # noqa: C901  # Splitting this hot path would add calls.
         self, now: float, count: int, data: bytes | LargeFrame
@@ -262,7 +271,7 @@ class TopicPublisher:
                 path.arrived_at = now
             subscriber.in_flight_bytes += cost
             path.in_flight_bytes += cost
-            if path.in_flight_bytes >= path.window_bytes:
+            if path.in_flight_bytes >= path.growth_bytes:
                 self._check_path(now, subscriber)
             if not subscriber.lagging:
                 is_waited_for = True
@@ -286,7 +295,7 @@ class TopicPublisher:
         return ()
 
     def _check_path(self, now: float, subscriber: _Subscriber) -> None:
-        """Apply the limits of a path that has a whole shared window in flight."""
+        """Apply the limits of a path that has at least ``growth_bytes`` in flight."""
         path = subscriber.path
         path.check_window(now)
         # What seems to be in flight to an older node may be waiting for the handlers of its other topics.
@@ -331,7 +340,7 @@ class TopicPublisher:
         if subscriber.position < position <= end:
             path = subscriber.path
             took_s = now - subscriber.progress_at
-            is_path_clear = not path.excused_bytes and path.in_flight_bytes < path.window_bytes
+            is_path_clear = not path.excused_bytes and path.in_flight_bytes < path.growth_bytes
             if position == end and is_path_clear and took_s <= PROMPT_ARRIVAL_S:
                 # This is ``_record_arrival`` for the usual case, without its calls.
                 path.in_flight_bytes -= subscriber.in_flight_bytes

@@ -12,7 +12,7 @@ from zmesh.testing import Rule
 
 directed = partial(support.directed, longest_s=600)
 WINDOW = 64 * 1024
-SHARED_WINDOW = 8 * WINDOW
+SHARED_WINDOW = 30 * WINDOW
 KEPT = 32 * WINDOW
 OVERHEAD = 512
 HISTORY = 4 * 1024 * 1024
@@ -84,7 +84,7 @@ def slow_link(mesh, bytes_per_s):
     return mesh.rules(Rule(targets=("b",), bytes_per_s=bytes_per_s))
 
 
-@pytest.mark.parametrize(("topics", "size", "count"), [(20, 8000, 200), (200, 8000, 200), (50, 40_000, 50)])
+@pytest.mark.parametrize(("topics", "size", "count"), [(20, 8000, 200), (200, 8000, 400), (100, 40_000, 100)])
 @directed
 async def test_flood_on_many_topics_waits_for_a_slow_link_and_resends_nothing(mesh, topics, size, count):
     source, subscriber = await source_and_subscriber(mesh)
@@ -115,6 +115,94 @@ async def test_concurrent_publishers_take_turns_in_the_shared_window(mesh):
             in_flight = sum(flood.done() for flood in floods) + 1 - subscriber.count
             assert in_flight * 60_000 <= SHARED_WINDOW + 2 * WINDOW
             await asyncio.sleep(0.01)
+
+
+def trouble_with_b(mesh, trouble, bytes_per_s):
+    if trouble == "slow":
+        return slow_link(mesh, bytes_per_s)
+    return mesh.paused("b") if trouble == "frozen" else mesh.partition("b")
+
+
+@pytest.mark.parametrize("trouble", ["slow", "frozen", "cut off"])
+@pytest.mark.parametrize(
+    ("window_bytes", "topics", "size", "count"),
+    [(WINDOW, 40, 8000, 80), (WINDOW, 200, 8000, 220), (32 * WINDOW, 40, 1_500_000, 40)],
+)
+@directed
+async def test_burst_within_the_shared_window_does_not_wait(mesh, trouble, window_bytes, topics, size, count):
+    source, subscriber = await source_and_subscriber(mesh, window_bytes)
+    await source.publish(topics, 10, topics=topics)
+    await asyncio.sleep(6)
+    subscriber.got.clear()
+    subscriber.count = source.sent = source.longest_wait_s = 0
+    with trouble_with_b(mesh, trouble, 2 * window_bytes):
+        await source.publish(count, size, topics=topics)
+        assert source.longest_wait_s == 0
+        await asyncio.sleep(16)
+        assert subscriber.count == (count if trouble == "slow" else 0)
+    await mesh.until(lambda: subscriber.count == count, 30)
+    subscriber.assert_has(count, topics)
+
+
+@pytest.mark.parametrize("trouble", ["slow", "frozen", "cut off"])
+@pytest.mark.parametrize(("cameras", "size"), [(40, 100), (100, 2000)])
+@directed
+async def test_control_loop_does_not_wait_for_a_window_that_cameras_have_filled(mesh, trouble, cameras, size):
+    source, subscriber = await source_and_subscriber(mesh, window_bytes=4 * WINDOW)
+    await Subscriber().join(mesh.nodes[1], "pictures.*")
+    camera = Source(source.node, source.agent)
+    await camera.publish(cameras, 10, topics=cameras, name="pictures")
+    await source.publish(1, size)
+    await asyncio.sleep(6)
+    source.longest_wait_s = 0
+    with trouble_with_b(mesh, trouble, 1_000_000):
+        pictures = camera.publish(300, 40_000, topics=cameras, name="pictures")
+        await source.publish(60, size, pause_s=0.1)
+        await pictures
+    assert camera.longest_wait_s > 0
+    assert source.longest_wait_s == 0
+    await mesh.until(lambda: subscriber.count + subscriber.missed == 61, 30)
+    if trouble == "slow":
+        subscriber.assert_has(61)
+
+
+@pytest.mark.parametrize(("per_s", "longest_wait_s"), [(50, 0), (80, 0), (200, 3)])
+@directed
+async def test_control_loop_continues_while_its_frames_are_queued_behind_a_burst(mesh, per_s, longest_wait_s):
+    source, subscriber = await source_and_subscriber(mesh, window_bytes=16 * WINDOW)
+    await Subscriber().join(mesh.nodes[1], "pictures.*")
+    await source.publish(1, 10)
+    await asyncio.sleep(1)
+    camera = Source(source.node, source.agent)
+    await camera.publish(20, 10, topics=20, name="pictures")
+    await asyncio.sleep(6)
+    source.longest_wait_s = 0
+    with slow_link(mesh, 500_000):
+        await camera.publish(100, 100_000, topics=20, name="pictures")
+        await source.publish(799, 10, pause_s=1 / per_s)
+        assert subscriber.count == 1
+        assert source.longest_wait_s <= longest_wait_s
+        await mesh.until(lambda: subscriber.count == 800, 30)
+    subscriber.assert_has(800)
+
+
+@pytest.mark.parametrize(("topics", "limit_bytes"), [(1, WINDOW), (200, KEPT)])
+@directed
+async def test_small_events_wait_for_their_own_window_and_for_the_end_of_the_reserve(mesh, topics, limit_bytes):
+    source, subscriber = await source_and_subscriber(mesh)
+    await Subscriber().join(mesh.nodes[1], "pictures.*")
+    camera = Source(source.node, source.agent)
+    await camera.publish(100, 10, topics=100, name="pictures")
+    await asyncio.sleep(6)
+    with mesh.paused("b"):
+        pictures = camera.publish(300, 8000, topics=100, name="pictures")
+        await asyncio.sleep(0.1)
+        flood = source.publish(200, 4000, topics=topics, pause_s=0.001)
+        await asyncio.sleep(2)
+        assert 0 < source.sent * 4000 <= min(limit_bytes, KEPT - SHARED_WINDOW) + 4000
+    await asyncio.gather(pictures, flood)
+    await mesh.until(lambda: subscriber.count == 200, 30)
+    subscriber.assert_has(200, topics)
 
 
 @pytest.mark.parametrize("slow_topics", [1, 12, 25])
@@ -149,7 +237,7 @@ async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publis
         assert path.withheld_topics == topics
         assert caplog.text.count("is falling behind") <= 1
     await mesh.until(lambda: subscriber.count + subscriber.missed == count, 30)
-    assert KEPT // (size + 2 * OVERHEAD) <= subscriber.count <= (KEPT + max(KEPT, HISTORY) + SHARED_WINDOW) // size
+    assert KEPT // (size + 2 * OVERHEAD) <= subscriber.count <= (KEPT + max(KEPT, HISTORY) + 8 * WINDOW) // size
     assert all(numbers == sorted(set(numbers)) for numbers in subscriber.got.values())
 
 
