@@ -325,6 +325,7 @@ def test_an_empty_file_sets_nothing(tmp_path: Path) -> None:
         ),
         ('name\xa0= "desk"', r"(the line contains '\xa0', a non-breaking space"),
         (b'name = "\xff"', "zmesh.toml: invalid UTF-8 at byte 8: save the file as UTF-8"),
+        ('name = "desk"'.encode("utf-16")[:-1], "zmesh.toml: invalid UTF-16-LE at byte 26: save the file as UTF-8"),
     ],
 )
 def test_a_mistake_is_one_sentence(content: str | bytes, text: str, tmp_path: Path) -> None:

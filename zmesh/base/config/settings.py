@@ -558,7 +558,7 @@ def _text_of(path: str) -> str:
         raise ConfigurationError(f"cannot read the configuration file {path}: {error.strerror}") from None
     except UnicodeDecodeError as error:
         raise ConfigurationError(
-            f"{path}: invalid UTF-8 at byte {error.start}: save the file as UTF-8, which TOML requires"
+            f"{path}: invalid {error.encoding.upper()} at byte {error.start}: save the file as UTF-8"
         ) from None
 
 
