@@ -86,13 +86,15 @@ def joins_the_context_of_the_last_page(patch: Patch) -> None:
 
 def takes_a_page_for_the_whole(patch: Patch) -> None:
     original = downloads.join_page
-    patch.setattr(downloads, "join_page", lambda shard, page: original(shard, replace(page, until=None)))
+    patch.setattr(downloads, "join_page", lambda shard, page, more: original(shard, replace(page, until=None), more))
 
 
 def removes_what_the_other_has_never_seen(patch: Patch) -> None:
     original = downloads.join_page
     everything = CausalContext({f"n{number}~1": 1 << 40 for number in range(9)})
-    patch.setattr(downloads, "join_page", lambda shard, page: original(shard, replace(page, context=everything)))
+    patch.setattr(
+        downloads, "join_page", lambda shard, page, more: original(shard, replace(page, context=everything), more)
+    )
 
 
 def takes_in_what_it_has_removed(patch: Patch) -> None:

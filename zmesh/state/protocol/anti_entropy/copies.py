@@ -107,12 +107,20 @@ class Download(Struct):
     # The hash over all items (``hashes.root_hash()``) had this value when the page was requested. The page repeats it,
     # which identifies outdated pages.
     root_hash: int = 0
+    # The hashes include only the writes in this context. These keys have changed since it was committed.
+    hashed_context: CausalContext = field(default_factory=CausalContext)
+    changed_keys: dict[str, None] = field(default_factory=dict)
     # The context of the first page is kept here, and joined once all pages have arrived.
     context: CausalContext | None = None
     # The next page begins after this position. It is None for the first page.
     after: Cursor | None = None
     # The other copy has listed items that were removed here. The two differ until it has applied those removals.
     has_sent_removals: bool = False
+
+    def unhashed_items(self, shard: Shard) -> list[tuple[str, Dot]]:
+        """The keys and dots of the items that the hashes of the last request do not include."""
+        is_hashed = self.hashed_context.covers
+        return [(key, dot) for key in self.changed_keys for dot in shard.items(key) if not is_hashed(dot)]
 
 
 class ShardCopy(Struct):

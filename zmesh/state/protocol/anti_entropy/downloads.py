@@ -117,6 +117,8 @@ class ShardDownloads:
         buckets = copy.shard.hashes.buckets()
         # The page will repeat this hash of all buckets as its ``total``, which matches it to this request.
         download.root_hash = root_hash_of(buckets)
+        download.hashed_context = copy.shard.committed_context
+        download.changed_keys = dict.fromkeys(copy.shard.uncommitted_keys())
 
         # If the other node keeps only a part of the shard, it needs only that part of the context.
         context = copy.shard.committed_context
@@ -164,7 +166,7 @@ class ShardDownloads:
             copy.download_at = now
             return
 
-        changes = join_page(copy.shard, page)
+        changes = join_page(copy.shard, page, download.unhashed_items(copy.shard))
         # Show the merged ("joined") changes to local users now, and forward them to other nodes after the commit.
         self._effects.report_joined(copy, sender, changes)
         missed_removals = removals_missed_by_sender(copy.shard, page)

@@ -206,6 +206,8 @@ class EffectQueue:
         if changes:
             stamps = [item.stamp for change in changes for item in change.added if item.kind != ItemKind.COUNTER]
             keys = dict.fromkeys(change.key for change in changes)
+            if copy.download is not None:
+                copy.download.changed_keys |= keys
             self.pending.append(KeysChanged(copy.number, tuple(keys), max(stamps, default=0)))
             copy.shard.after_commit(Forward(source, changes))
 

@@ -13,6 +13,7 @@ its context and one hash. Throughout, ``piece_bytes`` is the size limit of one m
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final, TypeVar
 
 from zmesh.state.protocol.anti_entropy_messages import (
@@ -23,7 +24,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
 )
 from zmesh.state.protocol.causal_context import CausalContext, Dot
-from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, root_hash_of
+from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, bucket_of, root_hash_of
 
 # A context in a message has at most this many ranges of out-of-order writes. If there are more, all are left out.
 MAX_SPANS: Final = 1000
@@ -103,26 +104,25 @@ def _walk(
                     yield cursor, items[dot]
 
 
-def join_page(shard: Shard, page: ShardPage) -> Delta:
+def join_page(shard: Shard, page: ShardPage, unhashed: Iterable[tuple[str, Dot]]) -> Delta:
     """Join a page into the shard, and return the changes that were new.
 
-    If the sender has seen a local item in the page's range but does not list it, the item was removed there.
+    If the sender has seen a local item in the page's range but does not list it, the item was removed there. That holds
+    for the listed buckets, and in any bucket for the ``unhashed`` items, which the request's hashes did not include:
+    if the sender had one of those, its bucket would have differed.
     """
     changes: list[KeyDelta] = []
     for listed in page.keys:
         changes += shard.join((KeyDelta(listed.key, listed.items, removed=()),))
 
     listed_dots_by_key = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
-    for bucket in page.buckets:
-        for key in shard.hashes.keys(bucket):
-            listed_dots = listed_dots_by_key.get(key, ())
-            removed = tuple(
-                dot
-                for dot in shard.items(key)
-                if dot not in listed_dots and page.context.covers(dot) and _is_within(page, Cursor(bucket, key, dot))
-            )
-            if removed:
-                changes += shard.join((KeyDelta(key, (), removed),))
+    hashed = ((key, dot) for bucket in page.buckets for key in shard.hashes.keys(bucket) for dot in shard.items(key))
+    removed: dict[str, dict[Dot, None]] = {}
+    for key, dot in chain(hashed, unhashed):
+        is_absent = dot not in listed_dots_by_key.get(key, ())
+        if is_absent and page.context.covers(dot) and _is_within(page, Cursor(bucket_of(key), key, dot)):
+            removed.setdefault(key, {})[dot] = None
+    changes += shard.join(tuple(KeyDelta(key, (), tuple(dots)) for key, dots in removed.items()))
     return tuple(changes)
 
 
