@@ -10,6 +10,7 @@ from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
 from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
+from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.testing.environment.machine import SimulatedMachine
 
 QUORUM = ConsistencyLevel.QUORUM
@@ -505,6 +506,42 @@ async def test_state_of_a_killed_program_returns_after_its_resume_window(mesh):
     assert desk.revivals == []
     await asyncio.sleep(17)
     assert (await reader.get("plan"), revived(desk)) == (b"done", ["desk/2"])
+
+
+class SlowEpochTracker(EpochTracker):
+    """Delays the opening of the store of desk/2."""
+
+    def __init__(self, strong, channel, own, *others):
+        super().__init__(strong, channel, own, *others)
+        self.delays_s = iter([0.9] if own == "desk/2" else [])
+
+    async def wait_for_lookup(self):
+        await asyncio.sleep(next(self.delays_s, 0))
+        await super().wait_for_lookup()
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.02, 0.1])
+@directed
+async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_open(mesh, monkeypatch, pause_s):
+    desk, lamp = SimulatedMachine(mesh, "desk"), SimulatedMachine(mesh, "lamp")
+    *readers, last, peer = [await start(mesh, machine) for machine in (desk, desk, desk, lamp)]
+    await last.put("owner", b"desk", QUORUM)
+    await last.put("plan", b"open")
+    for program in readers:
+        await program.get("plan")
+    await asyncio.sleep(4)
+    for program in *readers, peer:
+        await program.stop()
+    await last.put("plan", b"done")
+    await last.stop()
+    await start(mesh, lamp)
+
+    async def read(after_s):
+        await asyncio.sleep(after_s)
+        return await (await start(mesh, desk)).get("plan")
+
+    monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", SlowEpochTracker)
+    assert await asyncio.gather(read(0), read(pause_s)) == [b"done", b"done"]
 
 
 ROOMS = range(8)

@@ -358,7 +358,8 @@ class Reviver:
         if stranded:
             self._must_refresh = True
             return
-        is_waiting = self._awaits_running_sibling()
+        # A store that is still opening has no copies to refresh yet.
+        is_waiting = self._awaits_running_sibling() or (self._must_refresh and self._weak.is_opening)
         if self._must_refresh and not is_waiting:
             await self._weak.refresh_observed_copies()
         self._must_refresh = is_waiting
