@@ -68,7 +68,7 @@ class Fetch:
         self.request = request
         self.answers: dict[str, MoveStep] = {}
         # These siblings have sent pages. They keep their copies until their final answer.
-        self.handing_over: set[str] = set()
+        self.handing_over: dict[str, None] = {}
         self.ttl_deadline = inf
         self._lasts_until = lasts_until  # No TTL ends the fetch before this time.
 
@@ -292,7 +292,7 @@ class InboxMoves:
             await self._store(move)
             has_progressed = True
             if move.step is MoveStep.PAGE:
-                fetch.handing_over.add(name)
+                fetch.handing_over[name] = None
                 self._acks.send_move(name, InboxMove(MoveStep.STORED, move.to_agent, move.request_id, move.page_id))
             else:
                 answers[name] = move.step
