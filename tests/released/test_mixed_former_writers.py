@@ -9,7 +9,7 @@ import zmesh
 from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writers, former_writer
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
-from tests.support.real_meshes import Mesh, in_loop, node_of
+from tests.support.real_meshes import Mesh, in_loop, node_of, until
 
 pytestmark = pytest.mark.slow
 
@@ -40,6 +40,10 @@ async def test_released_and_new_nodes_take_turns_at_a_key_with_a_long_history(tm
         store = node_of(a).state_host.weak
         add_former_writers(await store.readable(store.use_of(KEY)), 200)
         await a.state.put(KEY, b"", **quorum)
+        # The older release reads the first copy that it merges, which may be b's. The former writers are not pushed.
+        second = node_of(b).state_host.weak
+        shard = await second.readable(second.use_of(COUNTER))
+        await until(lambda: len(shard.committed_items(COUNTER)) == 200, "b has fetched the counter")
         arguments = [str(tmp_path / "old"), a.invite(), KEY, COUNTER]
         process = start([sys.executable, "-Pc", PROGRAM, *arguments], source_of(commit, tmp_path))
         try:
