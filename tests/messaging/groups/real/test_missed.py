@@ -18,6 +18,8 @@ from tests.support.processes import child, number_payload
 from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Ear, Mesh, in_loop, until
 
 KIB = 1024
+# These messages of 50 KiB exceed the 128 MiB in flight and the 128 MiB that the publisher keeps, taken together.
+BACKLOG = 8000
 
 
 @in_loop
@@ -46,9 +48,9 @@ async def test_a_process_that_is_stopped_counts_what_it_missed_when_it_continues
                 last = await publisher.publish("log", number_payload(number))
             await last.delivered(PATIENCE_S)
             stopped.signal(signal.SIGSTOP)
-            for number in range(10, 4000):
+            for number in range(10, BACKLOG):
                 await publisher.publish("log", number_payload(number, 50 * KIB))  # waits until it has lost its say
-                await asyncio.sleep(0)  # a frame for each, so that they are more than ZeroMQ's queue takes
+                await asyncio.sleep(0)
             assert a.statistics().lost_lagging_subscriber == 1
             stopped.signal(signal.SIGCONT)
             ends = 0
@@ -58,7 +60,7 @@ async def test_a_process_that_is_stopped_counts_what_it_missed_when_it_continues
                 await asyncio.sleep(0.1)
             told = json.loads(file.read_text())
         count = sum(count for _, _, _, count in told["missed"])
-        assert count == told["counted"] == 4000 + told["end"] - len(told["heard"]) > 0, "ends may be missed too"
+        assert count == told["counted"] == BACKLOG + told["end"] - len(told["heard"]) > 0, "ends may be missed too"
         assert told["heard"] == sorted(set(told["heard"]))
         (place, group, node, _), *_ = told["missed"]
         assert (group, node) == ("log", "a")
