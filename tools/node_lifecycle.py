@@ -54,7 +54,9 @@ async def running(
     from zmesh.node.network import node_of
 
     # Tell the library that this program handles the stop signals itself.
-    node_of(network).is_supervised = True
+    node = node_of(network)
+    node.is_supervised = True
+    stop.on_request.append(node.limit_exit)
     async with contextlib.AsyncExitStack() as stack:
         # ``starting`` tells the startup watchdog that the process is not ready yet.
         with starting():

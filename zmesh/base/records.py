@@ -279,6 +279,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     is_revived: bool = False
     # The node has just started, and the replicas may still lack writes that are on its disk.
     has_unshared_writes: bool = False
+    # The node is leaving the mesh, and its handlers have stopped. Peers with a link have had a ``LeaveNotice`` before.
+    is_leaving: bool = False
 
     @property
     def supports_group_directory(self) -> bool:
@@ -391,6 +393,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 10
 
     @property
+    def supports_leave_notices(self) -> bool:
+        """Whether the node understands ``LeaveNotice``."""
+        return self.protocol_revision >= 11
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")
@@ -431,6 +438,7 @@ class RecordChanges(TypedDict, total=False):
     has_durable_groups: bool
     is_in_full_epoch: bool
     has_unshared_writes: bool
+    is_leaving: bool
 
 
 def replica_warning(record: NodeRecord) -> str:

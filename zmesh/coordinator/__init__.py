@@ -13,6 +13,7 @@ On every node:
 - ``partitions``: distinguishes nodes that are cut off from nodes that have died.
 - ``drain``: takes a node out of service, and waits until its work is done.
 - ``shutdown``: the grace period in which running work finishes before the node leaves.
+- ``leave_notices``: tells the peers of a leaving node to send it no more work.
 
 On the Raft store:
 

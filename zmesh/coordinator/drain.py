@@ -1,6 +1,6 @@
 """Draining: taking a node out of service without losing work, for ``AgentNetwork.drain`` and ``zmesh drain``.
 
-``Drainer`` lets the node finish its work while it stays in the mesh. ``flush_links`` is the last step before it leaves.
+``Drainer`` lets the node finish its work while it stays in the mesh.
 
 A node in *maintenance* has announced that it wants no new work. To *drain* a node is to start maintenance, and then
 wait for the work that it already has.
@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +20,7 @@ from msgspec.structs import asdict
 from zmesh.base.config import nearest
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
-from zmesh.errors import NetworkError, NotJoined, Refused, RequestTimeout, UsageError
+from zmesh.errors import NotJoined, Refused, RequestTimeout, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.loopback import LocalOutbox
@@ -40,9 +39,6 @@ logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 # How long to wait for another node's reply, in addition to the time that it gets for draining.
 ANSWER_S: Final = 5.0
-# How long a leaving node waits for the connections that its last frames need, and how often it checks them.
-CONNECTING_S: Final = 2.0
-CONNECTING_STEP_S: Final = 0.005
 
 
 @exported_from("zmesh")
@@ -253,49 +249,3 @@ class Drainer:
             self.set(False)
         if outbox.closed is None:
             outbox.append_control(DrainReport(request.request_id, left, refusal))
-
-
-async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
-    """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
-    links = plane.links.all()
-    try:
-        async with asyncio.timeout(timeout_s):
-            for link in links:
-                link.flush()
-            await _wait_for_connections(plane, registry)
-            await _wait_for_acks(plane, registry, links)
-    except TimeoutError:
-        # The remaining records are counted below, and the links report them when they close.
-        pass
-    await _send_last_acks(plane, registry, links, timeout_s)
-    return sum(link.unacknowledged for link in links)
-
-
-async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
-    """Wait for the connections that are being made. A short program may leave before its first ones are open."""
-    for link in plane.links.all():
-        while link.awaits_connection(plane.runtime.clock() - CONNECTING_S):
-            if registry.table.is_gone(link.node_id):
-                break
-            await asyncio.sleep(CONNECTING_STEP_S)
-
-
-async def _wait_for_acks(plane: DataPlane, registry: Registry, links: Iterable[Link]) -> None:
-    """Wait until each reachable peer has acknowledged all required records, including deferred answers."""
-    for link in links:
-        if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
-            # If one peer is lost, the others are still waited for.
-            with suppress(NetworkError):
-                await plane.requests.unless_dead(link, link.answers.wait_until_sent())
-                await plane.requests.unless_dead(link, link.acknowledged(link.last_required_record))
-
-
-async def _send_last_acks(plane: DataPlane, registry: Registry, links: Iterable[Link], timeout_s: float) -> None:
-    """Connect to the peers that are owed an acknowledgement. Otherwise they would report received messages as lost."""
-    deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.with_min_wait(CONNECTING_S))
-    for link in links:
-        while (
-            link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
-        ):
-            link.connection.open()
-            await asyncio.sleep(CONNECTING_STEP_S)

@@ -20,6 +20,7 @@ Modules:
 - ``validation``: checks of users' arguments, and ``SendOptions``, a message's validated options.
 - ``definitions``: where a handler is defined, and the warning when a notebook defines it again.
 - ``denials``: what the access policy forbids this node to serve is paused, reported, and resumed.
+- ``linger``: the wait of a leaving node for its last messages.
 - ``losses``: counts and logs the messages that were not delivered or not handled.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.
 - ``tracing``: OpenTelemetry spans and trace propagation.

@@ -80,7 +80,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
-from zmesh.messaging.routes.readiness import Readiness, unknown_agent
+from zmesh.messaging.routes.readiness import WAITS_FOR_READY, Readiness, unknown_agent
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester
 from zmesh.messaging.rpc.slot_requests import SlotRequester
@@ -629,12 +629,12 @@ class AgentManager:
 
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            self._update_remaining_ttl(route, expires_at)
+            self._continue_after_wait(route, expires_at)
         if len(payload) > INLINE_BYTES:
             return await outbox.send_large(route, payload, label)
         if outbox.budget <= 0:
             await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
-            self._update_remaining_ttl(route, expires_at)
+            self._continue_after_wait(route, expires_at)
         if label is not None:
             return outbox.append_labelled(route, payload, label)
         return outbox.append(route, payload)
@@ -647,6 +647,13 @@ class AgentManager:
             # The message could be dropped or expire in a long backlog, so overfill only to avoid a deadlock.
             return await self._cyclic_sender.would_block_agent(own_mailbox)
         return True
+
+    def _continue_after_wait(self, route: Route, expires_at: float | None) -> None:
+        """Update the TTL. With ``wait_for_ready``, raise ``UnknownAgent`` if the receiver has begun to leave."""
+        node_id = route.outbox.origin.node_id
+        if WAITS_FOR_READY.get() and self._registry.table.is_leaving_peer(node_id):
+            raise UnknownAgent(f"agent {route.to_agent} is on node {node_id}, which is leaving the mesh")
+        self._update_remaining_ttl(route, expires_at)
 
     def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""

@@ -8,10 +8,12 @@ mesh in its *record*, and its *home* holds its keys and files.
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,7 +31,8 @@ from zmesh.base.process.timers import idle_interval_s
 from zmesh.base.public import exported_from
 from zmesh.base.records import NodeRecord, StrongPart
 from zmesh.base.statistics import Statistics
-from zmesh.coordinator.drain import Drainer, flush_links
+from zmesh.coordinator.drain import Drainer
+from zmesh.coordinator.leave_notices import LeaveNotices
 from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
@@ -40,6 +43,7 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.durable.stopped_node import report_messages_elsewhere
+from zmesh.messaging.linger import Bridged, Linger
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -115,10 +119,24 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
 DISK_CHECK_INTERVALS: Final = 5
 # Each step of leaving the mesh may wait this long. ``with_min_wait`` raises such timeouts to a configured minimum.
 DRAIN_TIMEOUT_S: Final = 5.0
+# A leaving node waits this long for the messages that are on their way to its handlers. After Ctrl-C it waits only
+# briefly, because the backlog of a handler that blocks is in the socket too, and must not be worked off.
+ARRIVALS_S: Final = 0.5
+INTERRUPTED_ARRIVALS_S: Final = 0.1
+# The running handlers then get this long before they are cancelled, unless the grace period has ended.
+HANDLERS_S: Final = 1.0
 # After a failed start, each component gets this long to close.
 ABANDON_STEP_S: Final = 2.0
 # A membership update is assumed to reach all nodes within this many heartbeat intervals, even if one heartbeat is lost.
 SETTLING_HEARTBEATS: Final = 2
+
+
+class Ending(enum.Enum):
+    """Why a node leaves, which decides how long it may wait."""
+
+    NORMAL = enum.auto()  # The program has called ``leave_network``.
+    INTERRUPTED = enum.auto()  # Ctrl-C has cancelled the program's main task.
+    SUPERVISED = enum.auto()  # The program has had SIGTERM, or is ``zmesh-node``. A supervisor may kill it soon.
 
 
 class Node:
@@ -155,6 +173,7 @@ class Node:
         self.is_leaving = False
         # ``zmesh-node`` and its workers set this, because they handle the stop signals themselves.
         self.is_supervised = False
+        self._grace_ends_at = inf
         self.home = home
         self._report_to_user = report
         self._incidents = IncidentLog(self._report)
@@ -265,6 +284,8 @@ class Node:
         self._coordination = None if is_state_lazy else self._make_coordination()
         self.drainer = self._make_drainer()
         self._grace_period = GracePeriod(self.plane, self.registry, self.drainer, self._settling_s)
+        self._leave_notices = LeaveNotices(self.plane, self.registry, self.agent_manager, self.own_record.set_leaving)
+        self.linger = Linger(self.plane, self.registry, self.agent_manager.groups, self.agent_manager.queues)
         self.reviver = None if self.config.client else self._make_reviver()
 
     def _make_administration(self) -> None:
@@ -617,54 +638,94 @@ class Node:
         """
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 
-    async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
-        """End the work of this node, and deliver pending messages.
+    def limit_exit(self, is_hurried: bool) -> None:
+        """Keep handlers and slow links from prolonging the exit beyond the grace period, which begins now.
 
-        ``leaving`` is the task that has asked the node to leave. Running message handlers are cancelled, except for
-        that task.
+        If the stop ``is_hurried``, they do not prolong it at all. A signal handler may call this.
         """
+        grace_s = 0.0 if is_hurried else self.config.grace_period_s
+        self._grace_ends_at = min(self._grace_ends_at, self._loop.time() + grace_s)
+        self.linger.limit_progress(grace_s)
+
+    async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
+        """End the work of this node, and deliver pending messages. docs/design/26-stops.md explains the phases.
+
+        ``leaving`` is the task that has asked the node to leave. It is not cancelled, even if it runs a handler.
+        """
+        ending = self._ending_of(leaving)
+        timeout_s = self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S)
+        if ending is Ending.SUPERVISED:
+            self.limit_exit(is_hurried=False)
         if is_terminating() and not (self.config.client or self.home.is_revived):
             await self.finish_running_work()
+
+        await self._stop_getting_work()
+        await self._hand_over_duties(timeout_s)
+        await self._finish_handlers(ending, leaving)
+        await self._deliver_last_messages(ending, timeout_s)
+        await self._hand_over_data(timeout_s)
+        await self._wait_for_last_acks()
+
+    def _ending_of(self, leaving: asyncio.Task[Any] | None) -> Ending:
+        if self.is_supervised or is_terminating():
+            return Ending.SUPERVISED
+        if leaving is not None and leaving.cancelling() > 0:
+            return Ending.INTERRUPTED
+        return Ending.NORMAL
+
+    async def _stop_getting_work(self) -> None:
         self.is_leaving = True
+        self._leave_notices.send()
         await self._tasks.close()
         if self.reviver is not None:
             await self.reviver.close()
-        drain_s = self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S)
+
+    async def _hand_over_duties(self, timeout_s: float) -> None:
+        """Give singletons, keyed agents and jobs to other nodes, and then the replicas that they needed."""
         if self._coordination is not None:
-            await self._coordination.leave(drain_s)
+            await self._coordination.leave(timeout_s)
         if self._state_host is not None:
             await self._state_host.step_down()
+        await self.durable.drain_and_transfer(timeout_s)
 
-        await self.durable.drain_and_transfer(drain_s)
+    async def _finish_handlers(self, ending: Ending, leaving: asyncio.Task[Any] | None) -> None:
+        """Handle what is on its way, and stop. Shared state still runs, so the last writes reach other nodes."""
+        mailboxes = self.plane.mailboxes
+        arrivals_s = INTERRUPTED_ARRIVALS_S if ending is Ending.INTERRUPTED else ARRIVALS_S
+        await mailboxes.start_last_handlers(self._leave_notices.wait_for_answers, arrivals_s)
+        self._leave_notices.announce_if_slow()
+        await mailboxes.wait_for_handlers(leaving, min(HANDLERS_S, self._grace_ends_at - self._loop.time()))
         self.durable.stop_delivering()
-        # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
-        await self.plane.mailboxes.stop_handlers(leaving)
-        await self.durable.hand_over(drain_s)
+        await mailboxes.stop_handlers(leaving)
 
-        # Ctrl-C cancels a program's main task.
-        is_interrupted = leaving is not None and leaving.cancelling() > 0
-        await self.agent_manager.groups.leave_mesh(drain_s, lingers=self._may_linger(), is_interrupted=is_interrupted)
+    async def _deliver_last_messages(self, ending: Ending, timeout_s: float) -> None:
+        await self.durable.hand_over(timeout_s)
+        if ending is Ending.INTERRUPTED:
+            self.linger.limit_progress(0.0)
+        await self.linger.deliver(timeout_s, self._bridged_at(ending))
+
+    def _bridged_at(self, ending: Ending) -> Bridged:
+        """The messages for which the exit waits out an outage. Ctrl-C stops a worker without such a wait."""
+        if ending is Ending.NORMAL:
+            return Bridged.EVERYTHING
+        is_worker = any(agent.capabilities for agent in self.record.agents)
+        return Bridged.EVENTS if ending is Ending.INTERRUPTED and not is_worker else Bridged.NOTHING
+
+    async def _hand_over_data(self, timeout_s: float) -> None:
         if self._retained is not None:
-            await self._retained.leave(drain_s)
+            await self._retained.leave(timeout_s)
         if self._state_host is not None:
             await self._state_host.leave()
         self.policy.leave()
         if not (self.config.client or self.home.is_revived):
             await self.inventory.leave()
 
-        unacknowledged = await flush_links(self.plane, self.registry, drain_s)
-        if unacknowledged:
+    async def _wait_for_last_acks(self) -> None:
+        await self.linger.wait()
+        if unacknowledged := sum(link.unacknowledged for link in self.plane.links.all()):
             # Only log the count, because it includes zmesh's internal messages. If an agent's message is lost, other
             # code reports that to the user.
             logger.info("this node left the mesh with unacknowledged messages (%d)", unacknowledged)
-
-    def _may_linger(self) -> bool:
-        """Whether this leaving node may wait for unreachable subscribers, to deliver its last events."""
-        # A supervisor could kill the node before the subscribers are back.
-        may_be_killed = self.is_supervised or is_terminating()
-        # A worker's handlers have stopped, so it would lose work that other workers could do.
-        is_worker = any(agent.capabilities for agent in self.record.agents)
-        return not (may_be_killed or is_worker)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, even if a part fails. ``leaving`` is the task that asked to leave."""
@@ -695,9 +756,11 @@ class Node:
             self.peer_finder.stop_discovery,
             self.pairing.close,
             self.member_events.close,
+            self._leave_notices.close,
             self._partitions.close,
             self.drainer.close,
             self.agent_manager.health.close,
+            self.linger.report_losses,
             partial(self.agent_manager.groups.close, error),
             partial(self.durable.leave, error),
             partial(self.agent_manager.close, error),

@@ -92,7 +92,7 @@ class OwnRecord:
             supports_observers=True,
             revives_siblings=revives_siblings,
             is_revived=self._home.is_revived,
-            protocol_revision=10,  # Version 0.N of zmesh has revision N.
+            protocol_revision=11,  # Version 0.N of zmesh has revision N.
         )
         self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
@@ -153,6 +153,12 @@ class OwnRecord:
 
     def set_maintenance(self, is_on: bool) -> None:
         self.change(maintenance=is_on)
+
+    def set_leaving(self) -> None:
+        """Announce that this node's handlers have stopped for good. Earlier versions understand only maintenance."""
+        # The node's own last sends must not fail for want of an active agent.
+        self._registry.table.index.use_as_last_resort(self.current.node_id)
+        self.change(is_leaving=True, maintenance=True)
 
     def set_hosts(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
         """Announce new addresses. ``hosts`` use the node's usual port, whereas each of ``more`` has its own port."""

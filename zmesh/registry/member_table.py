@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import endpoint_of
 from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout, names_of
@@ -27,6 +28,7 @@ from zmesh.security.crypto.certificates import is_ephemeral
 # Clocks of members that differ by more than this are considered wrong.
 CLOCKS_APART_MS: Final = 60_000
 MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.
+MAX_LEAVE_NOTICES: Final = 16_384  # The largest possible mesh has this many members.
 MET_NOBODY: Final = "no other node of the mesh has been found"
 REGISTRY_KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
 
@@ -207,6 +209,8 @@ class MeshMemberTable:
         self.version = 0
         # These callbacks get the name of the node whose change has raised the version.
         self.on_change: list[Callable[[str], None]] = []
+        # These nodes have sent a ``LeaveNotice`` with this incarnation. A notice can arrive before its node is listed.
+        self.leave_notices: BoundedTable[str, int] = BoundedTable(MAX_LEAVE_NOTICES)
         self.index = AgentIndex()
         self.thread = LoopThread(running_loop())
         self._last_heard_ms = last_heard_ms
@@ -302,6 +306,17 @@ class MeshMemberTable:
         node = self.nodes.get(node_id)
         return node is not None and not self.is_present(node_id)
 
+    def is_leaving(self, node_id: str) -> bool:
+        """Whether the node's listed process has begun to leave. Its agents are then chosen only if no others exist."""
+        node = self.nodes.get(node_id)
+        if node is None:
+            return False
+        return node.record.is_leaving or self.leave_notices.get(node_id) == node.record.incarnation
+
+    def is_leaving_peer(self, node_id: str) -> bool:
+        """Whether ``wait_for_ready`` waits for the node's next process. A node's own last work may use its agents."""
+        return self.is_leaving(node_id) and not self.nodes[node_id].is_self
+
     def is_succeeded_by(self, node_id: str, other: str) -> bool:
         """Whether another node with one of a dead node's agent ids has replaced that node.
 
@@ -312,7 +327,8 @@ class MeshMemberTable:
 
     def is_suspected(self, node_id: str) -> bool:
         """Whether the node is silent, and not declared dead yet."""
-        return self.nodes[node_id].liveness is NodeStatus.INACTIVE
+        node = self.nodes.get(node_id)
+        return node is not None and node.liveness is NodeStatus.INACTIVE
 
     def _is_up(self, node_id: str) -> bool:
         return self.nodes[node_id].liveness is NodeStatus.ACTIVE
@@ -451,6 +467,7 @@ class MeshMemberTable:
     def forget(self, node_id: str) -> None:
         """Remove a node that has been gone for a long time."""
         self.forget_agents(node_id)
+        self.leave_notices.pop(node_id, None)
         node = self.nodes.pop(node_id, None)
         if node is not None:
             self._note_change(node)

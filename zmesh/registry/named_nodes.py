@@ -47,9 +47,10 @@ def is_offered(registry: Registry, capability: str, name: str | None) -> bool:
 
 
 def has_active_agent(registry: Registry, capability: str, name: str | None) -> bool:
-    """Whether ``capable`` would find an agent."""
+    """Whether ``capable`` would find an agent, apart from those of peers that are leaving."""
     return any(
         not _why_unusable(registry, node_id, registry.agents_of(node_id)[agent_id])
+        and not registry.table.is_leaving_peer(node_id)
         for agent_id, node_id in offering(registry, capability, name)
     )
 
@@ -57,7 +58,7 @@ def has_active_agent(registry: Registry, capability: str, name: str | None) -> b
 def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, str, int]]:
     """Return the (agent id, node id, weight) of each usable agent with the capability on one node or machine.
 
-    Agents that are marked as unreachable are returned only if there are no others. Raises ``UnknownAgent``.
+    Agents that are unreachable or leaving are returned only if there are no others. Raises ``UnknownAgent``.
     """
     reachable = []
     unreachable = []
@@ -66,8 +67,8 @@ def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, s
         agent = registry.agents_of(node_id)[agent_id]
         if why := _why_unusable(registry, node_id, agent):
             reason = why
-        elif UNREACHABLE_KEY in agent.metadata:
-            # The agent stands for an external client whose connection is lost.
+        elif UNREACHABLE_KEY in agent.metadata or registry.table.is_leaving(node_id):
+            # The agent stands for an external client whose connection is lost, or it is about to end.
             unreachable.append((agent_id, node_id, agent.weight))
         else:
             reachable.append((agent_id, node_id, agent.weight))

@@ -257,7 +257,8 @@ class Registry:
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
         """Internal. Return the active agents that have a capability, as sorted (agent id, node id, weight) tuples.
 
-        Agents of unreachable clients are returned only if there are no others. Raises ``UnknownAgent``.
+        Agents of unreachable clients and of leaving nodes are returned only if there are no others. Raises
+        ``UnknownAgent``.
         """
         try:
             found = self.table.index.capable(capability, self._why_idle)
@@ -273,7 +274,7 @@ class Registry:
         reachable = [
             (agent_id, node_id, weight)
             for agent_id, node_id, weight in found
-            if UNREACHABLE_KEY not in self.agents_of(node_id)[agent_id].metadata
+            if UNREACHABLE_KEY not in self.agents_of(node_id)[agent_id].metadata and not self.table.is_leaving(node_id)
         ]
         return reachable or found
 
@@ -288,9 +289,13 @@ class Registry:
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
         """Internal. Return a queue group's available agents, as sorted (agent id, node id, weight) tuples.
 
-        If no agent is available, this falls back to all agents of the group.
+        If no agent is available, this falls back to all agents of the group. Those of leaving nodes come last.
         """
-        return self.table.index.members(queue, self._why_idle)
+        members = self.table.index.members(queue, self._why_idle)
+        staying = [
+            (agent_id, node_id, weight) for agent_id, node_id, weight in members if not self.table.is_leaving(node_id)
+        ]
+        return staying or members
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
         """Internal. Whether the agent is registered on the node, and the node still has this incarnation."""

@@ -10,6 +10,7 @@ Like any ``PublishedTopic``, it numbers messages and sends them in frames over P
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Final, cast
 
 from zmesh.base.limits import FRAME_BYTES
@@ -37,8 +38,8 @@ class BroadcastTopic(PublishedTopic):
         self._trees = trees
         self._history: deque[HeldFrame] = deque()
         self._history_bytes = 0
-        # A frame is identified by the number of its first message.
-        self._frames_with_ttl: dict[int, None] = {}
+        # These frames expire at this time. Each has a single message, whose number is the key.
+        self._frames_with_ttl: dict[int, float] = {}
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -56,7 +57,7 @@ class BroadcastTopic(PublishedTopic):
         history.append(frame)
         self._history_bytes += len(data)
         if self._frame_options is not None and self._frame_options.ttl_ms:
-            self._frames_with_ttl[frame.first] = None
+            self._frames_with_ttl[frame.first] = frame.at + self._frame_options.ttl_ms / 1000
 
         expired_before = frame.at - HISTORY_S
         while self._history_bytes > HISTORY_BYTES or len(history) > HISTORY_FRAMES or history[0].at < expired_before:
@@ -65,6 +66,12 @@ class BroadcastTopic(PublishedTopic):
             self._frames_with_ttl.pop(oldest.first, None)
 
         self._trees.publish(frame.count, data)
+
+    def have_expired(self, numbers: range) -> bool:
+        """Messages that have left the history count as expired too, because they cannot be sent again."""
+        now = self._runtime.clock()
+        kept = (frame for frame in self._history if frame.first + frame.count > numbers.start)
+        return all(now > self._frames_with_ttl.get(frame.first, inf) for frame in kept)
 
     def drop_frames(self) -> None:
         self._history.clear()

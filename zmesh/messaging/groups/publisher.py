@@ -648,14 +648,14 @@ class Publisher:
                 return True
         return False
 
-    def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
-        """Yield each subscriber that may lack messages of a topic, their id prefix and their numbers."""
+    def unconfirmed(self) -> Iterator[tuple[str, PublishedTopic, range]]:
+        """Yield each subscriber that may lack messages, with their topic and their numbers."""
         for topic in self._awaiting_acks:
             for node_id, subscriber in topic.machine.subscribers.items():
                 # A node may have dropped frames that have arrived. It counts them only if it learns of this node's end.
                 first = subscriber.position if node_id in self._away else subscriber.arrived
                 if first < topic.machine.next_record:
-                    yield node_id, topic.receipt_prefix, range(first, topic.machine.next_record)
+                    yield node_id, topic, range(first, topic.machine.next_record)
 
     @property
     def is_inviting(self) -> bool:

@@ -391,6 +391,10 @@ class PublishedTopic(SendQueue):
         self._frame_options = None
         return self._next_number - 1
 
+    def have_expired(self, numbers: range) -> bool:
+        """Whether all these messages have outlived their TTL. Only broadcasts can have one."""
+        return False
+
     def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, options: SendOptions) -> int:
         """Send the end-to-end encrypted payload ``sealed`` in its own frame. Returns the message number."""
         message_id = f"{self.receipt_prefix}{self._next_number:x}"

@@ -12,7 +12,6 @@ import enum
 import logging
 import weakref
 from collections import deque
-from typing import Final
 
 from msgspec import Struct
 
@@ -25,9 +24,6 @@ from zmesh.messaging.protocol.session import PROBE_WAIT, SendSession
 from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.data")
-
-# Acknowledgements are scheduled, and waited for, with this granularity.
-ACK_TICK_S: Final = 0.001
 
 
 class _DeferredAnswer(Struct):
@@ -186,13 +182,6 @@ class AnswerSender:
     def deferred(self) -> int:
         """How many answers wait for room, and have no number yet."""
         return sum(map(len, self.queues.values()))
-
-    async def wait_until_sent(self) -> None:
-        """Wait until no answer is deferred. Raises ``PeerLost``."""
-        while self.queues:
-            await self._outbox.acknowledged(self._outbox.next_record - 1)
-            # Do not spin: the next answer may be waiting for credit while nothing is in flight.
-            await asyncio.sleep(ACK_TICK_S)
 
     def close(self) -> None:
         """Let deferred answers fail, and break the reference cycle with the link. Their routes keep the link alive."""

@@ -848,6 +848,11 @@ class Link(FrameOutbox):
         received = self.received_below - 1
         return sent + received == self.query_records
 
+    @property
+    def has_waiting_senders(self) -> bool:
+        """Whether a message waits for room, or is being sent in chunks."""
+        return self.closed is None and (self.waiters.length > 0 or self._large_sender.chunk_lock.is_taken)
+
     def is_idle(self) -> bool:
         """Whether the link has nothing to send, and expects no acknowledgement."""
         return not (self.sending.held or self.record_groups or self.controls or self.waiters or self.answers.queues)
@@ -885,6 +890,11 @@ class Link(FrameOutbox):
                 raise
             await self.moved[number].acknowledged(number)
         check_refused(self, number)
+
+    def request_ack(self) -> None:
+        """Send the pending records now, and ask the peer to acknowledge everything at once."""
+        self._ack_wanted = True
+        self.flush()
 
     def want_ack(self) -> None:
         """Ask for a prompt acknowledgement of the next frame, if the peer might otherwise wait for further frames."""
@@ -930,6 +940,15 @@ class Link(FrameOutbox):
         """The number of the last record that the peer should acknowledge before this node leaves."""
         last = self.next_record - 1
         return self._optional_records.start - 1 if last in self._optional_records else last
+
+    def has_unexpired_messages(self, now: float) -> bool:
+        """Whether the peer has yet to acknowledge an agent's message that has not expired. This decodes frames."""
+        for frame in self.sending.held:
+            for _, group in without_interleaving(enumerate(decode_frame(frame.parts[0]).record_groups)):
+                has_expired = group.ttl_ms > 0 and now > frame.committed_at + group.ttl_ms / 1000
+                if group.kind is Kind.MESSAGE and not has_expired:
+                    return True
+        return False
 
     def credit_wanted(self) -> None:
         """Ask the peer for credit, unless an expected acknowledgement will bring credit anyway."""

@@ -23,7 +23,6 @@ from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, MAX_PART_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.links.answers import ACK_TICK_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.links.link import NO_RECORD, Link
@@ -42,6 +41,8 @@ OVERSIZE: Final = "oversize_message"
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
 # A node remembers this many closed sessions, which is one per member of the largest possible mesh.
 MAX_CLOSED_SESSIONS: Final = 16_384
+# Acknowledgements are scheduled with this granularity.
+ACK_TICK_S: Final = 0.001
 # The search for a peer's address is retried with this backoff.
 SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)
 

@@ -22,6 +22,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
+from math import inf
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -677,6 +678,8 @@ class FailureReporter:
         self._statistics = statistics
         self._losses = losses
         self._tracing = tracing
+        # If the agent is closed, the events from this ``Batch.position`` on are dropped without a warning.
+        self.unsubscribed_at = 0 if handler is None else inf
 
     def report_failure(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
         """Report a handler's exception.
@@ -788,11 +791,12 @@ class FailureReporter:
         messages = list(batch.messages)
         reply_to = batch.reply_to
         if messages and not batch.is_durable:
-            # A reader that ends its subscription has chosen not to read the remaining events. That does not apply to
-            # the events of a queue group, whose origin is a link and so has no group.
+            # A reader that ends its subscription has chosen not to read the remaining events, and a leaving node not to
+            # handle later ones. That does not apply to the events of a queue group, whose origin has no group.
             first = messages[0]
             is_from_topic = first._origin is not None and first._origin.group == first.group
-            is_unsubscribed = self._handler is None and first.message_type is MessageType.BROADCAST and is_from_topic
+            is_event = first.message_type is MessageType.BROADCAST and is_from_topic
+            is_unsubscribed = is_event and batch.position >= self.unsubscribed_at
             text = "the agent was closed while the message was in its mailbox"
             self._record_loss(LossCause.AGENT_CLOSED, messages, text, warns=reply_to is None and not is_unsubscribed)
         for message in messages:

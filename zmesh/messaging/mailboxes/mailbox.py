@@ -203,6 +203,10 @@ class Mailbox:
         return bool(self.backlog) and not self._is_saturated
 
     @property
+    def is_paused(self) -> bool:
+        return self._concurrency <= 0
+
+    @property
     def running(self) -> int:
         """How many handlers have begun and not returned."""
         return self._suspended
@@ -771,9 +775,8 @@ class Mailbox:
         no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
-        is_paused = self._concurrency <= 0
         # A subscriber is swept only while it has a backlog or ``is_subscriber_busy``, so it always has work.
-        is_progress_expected = not is_paused if self.subscriber else (self._suspended and self.backlog)
+        is_progress_expected = not self.is_paused if self.subscriber else (self._suspended and self.backlog)
         if self._stalled_since is None or not is_progress_expected:
             self._stalled_since = now
         return now - self._stalled_since
@@ -917,6 +920,10 @@ class Mailbox:
         """
         self._concurrency = sys.maxsize
         self._is_multiplexed = True
+
+    def unsubscribe(self) -> None:
+        """Warn of no event that arrives from now on and is never handled, because the node is leaving."""
+        self._reporter.unsubscribed_at = min(self._reporter.unsubscribed_at, self.delivered)
 
     def pause(self) -> None:
         """Stop starting handlers, because the node shuts down or another takes over. Messages wait in the backlog."""

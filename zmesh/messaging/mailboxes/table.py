@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Container, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, Final
 
@@ -30,6 +30,8 @@ from zmesh.messaging.runtime import NodeRuntime
 # is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
+# A leaving node checks at this interval whether its handlers are done. An event would slow down every handler.
+FINISH_POLL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.1
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
@@ -84,6 +86,30 @@ class Mailboxes(dict[int, Mailbox]):
             takes_views=takes_views,
         )
         return mailbox
+
+    async def start_last_handlers(self, wait_for_arrivals: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+        """Start the handlers of the messages that are on their way, for up to ``timeout_s``, and then no more.
+
+        A mailbox with a backlog starts none, because its program has not asked for that work to be finished.
+        """
+        mailboxes = [mailbox for mailbox in self.values() if mailbox.has_handler]
+        for mailbox in mailboxes:
+            mailbox.unsubscribe()
+            if mailbox.queued and not mailbox.is_about_to_start:
+                mailbox.pause()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await wait_for_arrivals()
+                arrived = {mailbox: mailbox.delivered for mailbox in mailboxes}
+                await _wait_until(lambda: all(_has_started(mailbox, count) for mailbox, count in arrived.items()))
+        for mailbox in mailboxes:
+            mailbox.pause()
+
+    async def wait_for_handlers(self, sparing: asyncio.Task[Any] | None, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` until no handler is running, apart from that in the task ``sparing``."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await _wait_until(lambda: all(task is sparing for task in self.handlers.tasks()))
 
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
         """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
@@ -221,6 +247,16 @@ class _PolicyPass:
             self.unknown_senders[sender] = None
             self.repeat_at = self._now + RECHECK_POLICY_S
         return verdict
+
+
+def _has_started(mailbox: Mailbox, count: int) -> bool:
+    """Whether the first ``count`` messages of a mailbox have left its backlog, or never will."""
+    return mailbox.is_paused or mailbox.delivered - mailbox.queued >= count
+
+
+async def _wait_until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110  # See FINISH_POLL_S.
+        await asyncio.sleep(FINISH_POLL_S)
 
 
 def _describe_stuck(mailbox: Mailbox, waited_s: float) -> str:

@@ -619,6 +619,19 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
     limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
 
 
+# -- shutdown ----------------------------------------------------------------------------------------------------------
+
+
+class LeaveNotice(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=41):
+    """Tells a node of revision 11 that this process of the sender has begun to leave the mesh."""
+
+    incarnation: WireNumber
+
+
+class LeaveAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=42):
+    """Answers ``LeaveNotice``, behind all messages for which the answering node had chosen the leaving one."""
+
+
 # -- encoding ----------------------------------------------------------------------------------------------------------
 
 ControlMessage = (
@@ -663,6 +676,8 @@ ControlMessage = (
     | AskBacklogs
     | GroupsReport
     | AskDeadLetters
+    | LeaveNotice
+    | LeaveAnswer
 )
 
 

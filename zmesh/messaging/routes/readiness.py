@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from math import inf
 from typing import Final, TypeVar
 
@@ -18,6 +19,8 @@ T = TypeVar("T")
 # A receiver may turn an attempt down although the registry lists it as ready, mostly because the registry lags behind.
 # The next attempt follows after this pause.
 RETRY_S: Final = 0.1
+# This is true within a send with ``wait_for_ready``, which waits again if its attempt raises ``UnknownAgent``.
+WAITS_FOR_READY: Final = ContextVar("zmesh_waits_for_ready", default=False)
 
 
 class Readiness:
@@ -80,8 +83,12 @@ class Readiness:
         clock = self._runtime.clock
         began = clock()
 
-        def attempt() -> Awaitable[T]:
-            return send(remaining_ttl_ms(ttl_ms, clock() - began))
+        async def attempt() -> T:
+            token = WAITS_FOR_READY.set(True)
+            try:
+                return await send(remaining_ttl_ms(ttl_ms, clock() - began))
+            finally:
+                WAITS_FOR_READY.reset(token)
 
         limit_s = ttl_ms / 1000 if ttl_ms else default_s
         return await self.run(to, attempt, began + limit_s)
@@ -102,20 +109,28 @@ class Readiness:
         if isinstance(to, Capability):
             return self._router.has_active_agent(to)
         node_id = self._registry.home_of(to)
-        return node_id is not None and self._registry.table.nodes[node_id].status not in UNRESPONSIVE
+        if node_id is None or self._registry.table.is_leaving_peer(node_id):
+            return False
+        return self._registry.table.nodes[node_id].status not in UNRESPONSIVE
 
     def _why_not_ready(self, to: int | Capability) -> str:
         if isinstance(to, Capability):
             try:
-                self._router.candidates(to.name, to.node)
+                candidates = self._router.candidates(to.name, to.node)
             except NetworkError as error:
                 return str(error)
-            return ""
+            return self._why_leaving(candidates[0].agent_id, candidates[0].node_id)
         node_id = self._registry.home_of(to)
         if node_id is None:
             return str(unknown_agent(self._registry, to))
         status = self._registry.table.nodes[node_id].status
-        return f"agent {to} is on node {node_id}, which {WHY_IDLE[status]}" if status in UNRESPONSIVE else ""
+        if status in UNRESPONSIVE:
+            return f"agent {to} is on node {node_id}, which {WHY_IDLE[status]}"
+        return self._why_leaving(to, node_id)
+
+    def _why_leaving(self, agent_id: int, node_id: str) -> str:
+        is_leaving = self._registry.table.is_leaving_peer(node_id)
+        return f"agent {agent_id} is on node {node_id}, which is leaving the mesh" if is_leaving else ""
 
 
 def unknown_agent(registry: Registry, agent_id: int) -> UnknownAgent:

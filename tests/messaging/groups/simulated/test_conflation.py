@@ -13,6 +13,7 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import give_up_peer, link_of, near_size, node_of
 from zmesh import MessagePriority
 from zmesh.messaging.groups.conflating_publisher import MAX_WAITING_BYTES
+from zmesh.messaging.linger import Bridged
 
 HEAD = struct.Struct("<qd")
 FILLING = bytes(20_000)  # too large to share a frame
@@ -271,7 +272,7 @@ async def test_the_first_message_of_a_late_camera_arrives_in_a_wide_mesh(mesh, m
 async def test_own_messages_are_still_skipped_while_the_node_shuts_down(mesh):
     a, _, _ = await studio(mesh)
     agent = await subscriber(a, eye := Eye(mesh))
-    await a.call(node_of(a.network).agent_manager.groups.leave_mesh, 1.0)
+    await a.call(node_of(a.network).linger.deliver, 1.0, Bridged.EVENTS)
 
     async def burst():
         for number in range(3):

@@ -10,7 +10,6 @@
 - ``wait_warnings``: names a subscriber that holds publishers back for long.
 - ``busy_notices``: reports the progress of handlers that block the event loop.
 - ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
-- ``linger``: how long a leaving node waits for subscribers that are cut off, or behind a slow path.
 - ``wait_queries``: asks other nodes whether their agents are part of a deadlock.
 - ``topic_admission``: limits how many topics a publisher has, and how fast it creates them.
 """

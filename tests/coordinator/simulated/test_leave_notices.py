@@ -1,0 +1,302 @@
+"""A leaving node first stops getting work, and handles what was already on its way."""
+
+import asyncio
+import logging
+from functools import partial
+
+import pytest
+
+import zmesh
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from tests.support.stops import ENDINGS, as_zmesh_node, by_ctrl_c, normally, stop
+from zmesh import AgentMessage, Capability
+from zmesh.testing import Rule
+
+ROBOT = 2
+WORK = Capability("work")
+
+
+class Handler:
+    def __init__(self, takes_s=0.0):
+        self.takes_s = takes_s
+        self.begun = []
+        self.got = []
+
+    async def __call__(self, message):
+        self.begun.append(int(message.payload[-8:]))
+        if self.takes_s:
+            await asyncio.sleep(self.takes_s)
+        self.got.append(int(message.payload[-8:]))
+
+
+class Traffic:
+    """Calls ``send`` with numbered payloads, 100 times per second."""
+
+    def __init__(self, node, send, size=8):
+        self.accepted = []
+        self._is_on = True
+        self._done = node.call(self._run, send, size)
+
+    async def _run(self, send, size):
+        while self._is_on:
+            await send(b"%*d" % (size, len(self.accepted)))
+            self.accepted.append(len(self.accepted))
+            await asyncio.sleep(0.01)
+
+    async def end(self):
+        await asyncio.sleep(1)
+        self._is_on = False
+        await self._done
+        await asyncio.sleep(1)
+
+
+def warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def begin_slow_exit(mesh, node):
+    """Let a node leave with a message for a machine that is off, which takes 15 s. Returns the future of the exit."""
+    absent = await mesh.node("absent")
+    await absent.agent(9)
+    await node.call(node.network.registry.wait_for_agent, 9)
+    sender = await node.agent()
+    await node.call(sender.send, 9, b"first")
+    await asyncio.sleep(1)
+    mesh.power_off("absent")
+    await node.call(sender.send, 9, b"last")
+    return node.leave()
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("takes_s", [0, 0.3])
+@pytest.mark.parametrize("is_third_offline", [False, True])
+@pytest.mark.parametrize("method", ["send", "send_message"])
+@directed
+async def test_a_restart_loses_no_message_that_waits_for_a_ready_agent(
+    mesh, method, is_third_offline, takes_s, ending, caplog
+):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    await mesh.node("laptop")
+    handler = Handler(takes_s)
+    await robot.agent(ROBOT, handler=handler)
+    controller = await desk.agent(1)
+
+    def send(payload):
+        if method == "send":
+            return controller.send(ROBOT, payload, wait_for_ready=True)
+        return desk.network.send_message(AgentMessage(1, ROBOT, payload), wait_for_ready=True)
+
+    traffic = Traffic(desk, send)
+    for _ in range(2):
+        await asyncio.sleep(1)
+        await robot.call(robot.network.state.key("pose").put, b"dock")
+        if is_third_offline:
+            mesh.power_off("laptop")
+        await stop(robot, ending)
+        await robot.start()
+        await robot.agent(ROBOT, handler=handler)
+    await traffic.end()
+    assert handler.got == traffic.accepted
+    assert [warning for warning in warnings(caplog) if warning.startswith("lost ")] == []
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("takes_s", [0, 0.3])
+@pytest.mark.parametrize("way", ["send", "request", "named machine", "queue group"])
+@directed
+async def test_other_workers_get_the_share_of_one_that_leaves(mesh, way, takes_s, ending, caplog):
+    desk = await mesh.node("desk")
+    workers = [await mesh.node("shop/1"), await mesh.node("shop/2")]
+    handlers = [Handler(takes_s), Handler(takes_s)]
+    for worker, handler in zip(workers, handlers, strict=True):
+        agent = await worker.agent(capabilities=[WORK.name], handler=handler)
+        await worker.call(agent.join_group, "tasks", queue="workers")
+    await asyncio.sleep(1)
+    planner = await desk.agent()
+    send = {
+        "send": partial(planner.send, WORK),
+        "request": partial(planner.request, WORK),
+        "named machine": partial(planner.send, Capability(WORK.name, node="shop")),
+        "queue group": partial(planner.publish, "tasks"),
+    }[way]
+
+    traffic = Traffic(desk, send)
+    await asyncio.sleep(1)
+    await stop(workers[0], ending)
+    await traffic.end()
+    assert handlers[0].got
+    assert sorted(handlers[0].got + handlers[1].got) == traffic.accepted
+    assert handlers[0].begun == handlers[0].got
+    assert warnings(caplog) == []
+
+
+@pytest.mark.parametrize("size", [20_000, 300_000])
+@directed
+async def test_the_answer_follows_the_messages_that_wait_for_a_slow_link(mesh, size):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    handler = Handler()
+    await robot.agent(ROBOT, handler=handler)
+    controller = await desk.agent()
+    with mesh.rules(Rule(bytes_per_s=size * 12)):
+        traffic = Traffic(desk, partial(controller.send, ROBOT, wait_for_ready=True), size)
+        await asyncio.sleep(5)
+        await stop(robot)
+    await robot.start()
+    await robot.agent(ROBOT, handler=handler)
+    await traffic.end()
+    assert handler.got == traffic.accepted
+
+
+@directed
+async def test_a_plain_send_to_a_leaving_node_never_reaches_its_next_process(mesh):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    handler = Handler()
+    await robot.agent(ROBOT, handler=handler)
+    controller = await desk.agent()
+    leaving = await begin_slow_exit(mesh, robot)
+    await asyncio.sleep(2)
+    await desk.call(controller.send, ROBOT, b"1")
+    waiting = desk.call(controller.send, ROBOT, b"2", wait_for_ready=True)
+    await leaving
+    await robot.start()
+    await robot.agent(ROBOT, handler=handler)
+    await waiting
+    await asyncio.sleep(1)
+    assert handler.got == [2]
+
+
+@pytest.mark.parametrize("to", [ROBOT, WORK, Capability(WORK.name, node="robot")])
+@pytest.mark.parametrize("sender", ["was there", "has just joined"])
+@directed
+async def test_wait_for_ready_names_the_leaving_node(mesh, sender, to):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    await robot.agent(ROBOT, [WORK.name], Handler())
+    await begin_slow_exit(mesh, robot)
+    await asyncio.sleep(4)
+    if sender == "has just joined":
+        desk = await mesh.node("script")
+        assert node_of(desk.network).registry.table.nodes["robot"].record.is_leaving
+    controller = await desk.agent()
+    with pytest.raises(zmesh.RequestTimeout, match=r"node robot(, which)? is (leaving the mesh|in maintenance)"):
+        await desk.call(controller.send, to, b"1", wait_for_ready=True, ttl_ms=500)
+
+
+@directed
+async def test_a_node_of_0_10_gets_no_notice_and_avoids_a_worker_whose_exit_is_slow(mesh):
+    desk = await mesh.node("desk")
+    await desk.call(node_of(desk.network).own_record.change, protocol_revision=10)
+    worker = await mesh.node("worker")
+    await worker.agent(ROBOT, [WORK.name], Handler())
+    await begin_slow_exit(mesh, worker)
+    await asyncio.sleep(4)
+    assert not node_of(desk.network).registry.table.leave_notices
+    assert desk.network.registry.agent(ROBOT).status is zmesh.NodeStatus.MAINTENANCE
+
+
+@directed
+async def test_a_quick_exit_changes_no_record(mesh):
+    desk = await mesh.node("desk")
+    worker = await mesh.node("worker", voter=False)
+    await worker.agent(ROBOT, [WORK.name], Handler())
+    await asyncio.sleep(1)
+    assert await stop(worker) < 0.1
+    await asyncio.sleep(1)
+    assert not node_of(desk.network).registry.table.nodes["worker"].record.is_leaving
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("takes_s", [0.01, 0.3])
+@directed
+async def test_a_backlog_is_not_worked_off(mesh, takes_s, ending, caplog):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot", voter=False)
+    handler = Handler(takes_s)
+    await robot.agent(ROBOT, handler=handler, concurrency=1)
+    controller = await desk.agent()
+    for number in range(200):
+        await desk.call(controller.send, ROBOT, b"%d" % number, wait_for_ready=True)
+    await asyncio.sleep(0.505)
+    begun = list(handler.begun)
+    await stop(robot, ending)
+    assert handler.got == begun
+    assert "(agent_closed)" in caplog.text
+
+
+@pytest.mark.parametrize("ending", [normally, by_ctrl_c])
+@pytest.mark.parametrize("method", ["send", "send_message"])
+@directed
+async def test_a_sender_that_waits_for_a_full_mailbox_continues_with_the_next_process(mesh, method, ending):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    await robot.agent(ROBOT, handler=Handler(60), concurrency=1, mailbox_limit=1)
+    controller = await desk.agent(1)
+
+    def send(payload):
+        if method == "send":
+            return controller.send(ROBOT, payload, wait_for_ready=True)
+        return desk.network.send_message(AgentMessage(1, ROBOT, payload), wait_for_ready=True)
+
+    traffic = Traffic(desk, send)
+    await asyncio.sleep(2)
+    blocked = len(traffic.accepted)
+    await stop(robot, ending)
+    await robot.start()
+    await robot.agent(ROBOT, handler=(handler := Handler()))
+    await traffic.end()
+    assert handler.got == traffic.accepted[blocked:]
+
+
+@pytest.mark.parametrize(
+    ("ending", "expected_s"), [(normally, 1), (by_ctrl_c, 1), (partial(as_zmesh_node, is_hurried=True), 0)]
+)
+@directed
+async def test_a_running_handler_gets_one_second_unless_the_stop_is_hurried(mesh, ending, expected_s):
+    robot = await mesh.node("robot")
+    agent = await robot.agent(ROBOT, handler=Handler(60))
+    await robot.call(agent.send, ROBOT, b"1")
+    await asyncio.sleep(0.1)
+    assert await stop(robot, ending) == pytest.approx(expected_s, abs=0.05)
+
+
+@pytest.mark.parametrize(("ending", "expected_s"), [(normally, 0.5), (by_ctrl_c, 0.1)])
+@directed
+async def test_a_peer_that_does_not_answer_delays_the_exit_only_briefly(mesh, ending, expected_s):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot", client=True)
+    await robot.agent(ROBOT, handler=Handler())
+    await desk.call((await desk.agent()).request, ROBOT, b"1", wait_for_ready=True)
+    await asyncio.sleep(1)
+    with mesh.paused("desk"):
+        assert await stop(robot, ending) == pytest.approx(expected_s, abs=0.05)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@directed
+async def test_a_subscriber_does_not_report_the_events_that_follow_its_end(mesh, ending, caplog):
+    sensor = await mesh.node("sensor")
+    script = await mesh.node("script")
+    handler = Handler(0.2)
+    await script.call((await script.agent(handler=handler)).join_group, "celsius")
+    traffic = Traffic(sensor, partial((await sensor.agent()).publish, "celsius"))
+    await asyncio.sleep(1)
+    await stop(script, ending)
+    await traffic.end()
+    assert handler.begun == handler.got
+    assert warnings(caplog) == []
+
+
+@directed
+async def test_a_subscriber_reports_the_backlog_that_it_had_at_its_end(mesh, caplog):
+    sensor = await mesh.node("sensor")
+    script = await mesh.node("script")
+    await script.call((await script.agent(handler=Handler(0.2), concurrency=1)).join_group, "celsius")
+    traffic = Traffic(sensor, partial((await sensor.agent()).publish, "celsius"))
+    await asyncio.sleep(1)
+    await stop(script)
+    await traffic.end()
+    assert "(agent_closed)" in caplog.text
