@@ -12,8 +12,10 @@ VERSIONS = {
     "fa555892": "0.7.0",
     "946fe9f2": "0.8.0",
     "2e01442d": "0.9.0",
+    "a731fc87": "0.10.0",
 }
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
 COMMITS_WITH_JOBS = list(VERSIONS)[2:]
 COMMITS_WITH_CLIENTS = list(VERSIONS)[3:]
 COMMITS_WITH_ACTORS = list(VERSIONS)[4:]
+LATEST = list(VERSIONS)[-1]

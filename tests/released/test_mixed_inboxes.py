@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.messaging.durable.real.test_moves import get_stuck
+from tests.released.releases import LATEST
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
@@ -25,9 +26,10 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", ["2e01442d", LATEST])
 @in_loop
-async def test_messages_of_a_released_sibling_follow_their_agent(tmp_path):
-    source = source_of("2e01442d", tmp_path)
+async def test_messages_of_a_released_sibling_follow_their_agent(tmp_path, commit):
+    source = source_of(commit, tmp_path)
     got = []
     async with Mesh(tmp_path / "home") as mesh, asyncio.timeout(2 * PATIENCE_S):
         first = await mesh.node(None)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
+from tests.released.releases import LATEST
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import Mesh, in_loop, until
@@ -32,12 +33,13 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.parametrize("leader", ["old", "new"])
+@pytest.mark.parametrize("commit", ["5c7896a0", LATEST])
 @in_loop
-async def test_waiters_of_both_versions_take_turns(tmp_path: Path, leader):
+async def test_waiters_of_both_versions_take_turns(tmp_path: Path, commit, leader):
     async with Mesh(tmp_path / "new") as mesh:
         new = await mesh.node("new") if leader == "new" else None
         arguments = [str(tmp_path / "old"), *([new.invite()] if new else [])]
-        old = start([sys.executable, "-Pc", PROGRAM, *arguments], source_of("5c7896a0", tmp_path))
+        old = start([sys.executable, "-Pc", PROGRAM, *arguments], source_of(commit, tmp_path))
 
         async def read_line():
             return (await asyncio.to_thread(old.stdout.readline)).decode().strip()

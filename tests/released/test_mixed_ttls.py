@@ -6,6 +6,7 @@ import sys
 import pytest
 
 import zmesh
+from tests.released.releases import LATEST
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import Mesh, in_loop
@@ -29,7 +30,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("commit", ["380d5272", "946fe9f2"])
+@pytest.mark.parametrize("commit", ["380d5272", "946fe9f2", LATEST])
 @in_loop
 async def test_released_and_new_nodes_take_turns_at_a_key_with_a_ttl(tmp_path, commit):
     async with Mesh(tmp_path / "new") as mesh:

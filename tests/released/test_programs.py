@@ -139,3 +139,10 @@ async def test_a_slow_analyser_does_not_hold_back_the_viewer_of_a_camera(tmp_pat
 @in_loop
 async def test_restarted_programs_keep_their_names_and_named_nodes_their_mail(tmp_path, commit, version):
     await check_script(commit, version, tmp_path, "names")
+
+
+@pytest.mark.parametrize("version", ["today", "released"])
+@pytest.mark.parametrize("commit", ["a731fc87"])
+@in_loop
+async def test_a_stopped_agent_gets_only_the_messages_that_wait_for_it(tmp_path, commit, version):
+    await check_script(commit, version, tmp_path, "stops")
