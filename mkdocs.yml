@@ -242,6 +242,7 @@ nav:
           - design/23-overload.md
           - design/24-workers.md
           - design/25-restarts.md
+          - design/26-stops.md
       - Wire protocol:
           - spec/01-overview.md
           - spec/02-control-plane.md
