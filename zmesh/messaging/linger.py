@@ -26,6 +26,8 @@ logger = logging.getLogger("zmesh.publish")
 POLL_INTERVAL: Final = Backoff(0.001, 0.02)
 # A link's first connection gets this long. A short program may leave before its first connections are open.
 CONNECTING_S: Final = 2.0
+# A wide mesh can presume a node dead after little more than this silence.
+TREE_SILENCE_S: Final = 2.0
 
 
 class Bridged(enum.Enum):
@@ -55,6 +57,7 @@ class Linger:
         self._groups = groups
         self._publisher = groups.publisher
         self._paths = groups.publisher.paths
+        self._trees = groups.trees
         self._queues = queues
 
         self._bridged = Bridged.NOTHING
@@ -67,6 +70,7 @@ class Linger:
         # These two hold the smallest backlog so far, and the time at which it was reached.
         self._least_backlog = 0
         self._backlog_shrank_at = -inf
+        self._cut_off_broadcasts = range(0)
 
         # Other threads read these two. The count grows while the node is sending, which shows that its loop runs.
         self.is_waiting = False
@@ -110,6 +114,7 @@ class Linger:
         try:
             while True:
                 polled_at = self._clock()
+                self._follow_trees()
                 lacking = [link for link, last in last_records.items() if _lacks_records(link, last)]
                 is_sending = self._are_events_sending() or any(self._is_sending(link, called_at) for link in lacking)
                 is_owing = self._open_for_last_acks(called_at)
@@ -154,7 +159,7 @@ class Linger:
 
     def _backlog(self) -> int:
         """The unconfirmed events of queue groups, plus the bytes of broadcasts that wait for a neighbour in a tree."""
-        return self._queues.unconfirmed().total() + self._groups.trees.waiting_bytes
+        return self._queues.unconfirmed().total() + self._trees.waiting_bytes
 
     def _is_moving(self, path: SubscriberPath) -> bool:
         """Whether frames are arriving on a path, and its node's handlers are not what delays their reports."""
@@ -169,7 +174,7 @@ class Linger:
         """Whether frames are still in flight to a live peer. For an older one, they may only wait for its handlers."""
         path = self._paths.by_node.get(node_id)
         is_in_flight = path is not None and path.in_flight_bytes > 0 and path.reports_arrivals
-        return is_in_flight and node_id not in self._groups.away
+        return is_in_flight and node_id not in self._groups.away and not self._table.is_leaving(node_id)
 
     def _open_for_last_acks(self, called_at: float) -> bool:
         """Connect to the peers that are owed an acknowledgement, and return whether there are any.
@@ -197,7 +202,27 @@ class Linger:
             return True
         if self._bridged is Bridged.EVENTS:
             return False
+        broadcasts = self._cut_off_broadcasts or self._trees.unconfirmed
+        if broadcasts and not self._publisher.topic(None).have_expired(broadcasts):
+            return True
         return any(self._is_in_outage(link.node_id) and link.has_unexpired_messages(now) for link in lacking)
+
+    def _follow_trees(self) -> None:
+        """Leave the trees of a wide mesh once this node's broadcasts are safe, or note that they are cut off.
+
+        Neighbours that have presumed this node dead acknowledge its broadcasts, but drop them, and ask for them again
+        later. Nothing confirms that repair, so such an outage gets its full time.
+        """
+        if self._cut_off_broadcasts:
+            return
+        if not self._trees.unconfirmed:
+            self._trees.leave()
+            return
+        silent_since = self._clock() - TREE_SILENCE_S
+        sessions = [link.sending for link in self._links.all()]
+        is_overdue = any(session.held and session.held[0].committed_at < silent_since for session in sessions)
+        if is_overdue and all(session.acked_at < silent_since for session in sessions):
+            self._cut_off_broadcasts = self._trees.unconfirmed
 
     def _is_in_outage(self, node_id: str) -> bool:
         """Whether a peer's outage is recent, or its connection is being restored."""
@@ -224,6 +249,11 @@ class Linger:
 
     def report_losses(self) -> None:
         """Warn of the events that peers may lack. Queue groups and links count their own losses."""
+        if self._cut_off_broadcasts and self._trees.unconfirmed:
+            logger.warning(
+                "up to %d broadcasts are lost, because this node has left the mesh while it was cut off",
+                len(self._trees.unconfirmed),
+            )
         reasons = {}
         for node_id, count in self._unconfirmed(counts_expired=True).items():
             if self._is_cut_off(node_id):

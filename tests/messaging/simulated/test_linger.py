@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support import directed as support
+from tests.support.real_meshes import node_of
 from tests.support.stops import ENDINGS, as_zmesh_node, by_ctrl_c, normally, stop
 from zmesh import AgentMessage, Capability
 from zmesh.testing import Rule
@@ -77,6 +78,25 @@ async def test_a_normal_exit_bridges_a_short_outage(mesh, kind, outage_s, capabi
     await asyncio.wait_for(leaving, 6)
     assert pair.got == list(range(10))
     assert losses(caplog) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage_s", [8, 3, 0.5, 30])
+@directed
+async def test_a_broadcast_in_a_wide_mesh_outlasts_a_short_outage_or_is_reported(mesh, outage_s, caplog):
+    for number in range(32):
+        await mesh.node(f"n{number}")
+    pair = await connected(mesh, "broadcast")
+    await asyncio.sleep(5)
+    assert node_of(pair.script.network).agent_manager.groups.trees.is_on
+    with mesh.partition("script"):
+        await pair.send(range(10))
+        leaving = pair.script.leave()
+        await asyncio.sleep(outage_s)
+    await leaving
+    await asyncio.sleep(2)
+    assert pair.got == (list(range(10)) if outage_s < 15 else [])
+    assert ("up to 10 broadcasts are lost" in caplog.text) is (outage_s > 15)
 
 
 @pytest.mark.parametrize("is_client", [False, True])

@@ -187,6 +187,11 @@ class BroadcastTrees:
         return self._own_broadcasts.waiting_bytes
 
     @property
+    def unconfirmed(self) -> range:
+        """The numbers of this node's broadcasts that its neighbours may lack."""
+        return range(self.first_unacked, self.machine.own.expected)
+
+    @property
     def first_unacked(self) -> int:
         """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
         oldest_unacked = self._own_broadcasts.oldest_unacked
