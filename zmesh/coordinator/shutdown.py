@@ -30,6 +30,9 @@ logger = logging.getLogger("zmesh")
 POLL_INTERVAL_S: Final = 0.02
 # During shutdown, the node makes a round trip to each peer. This timeout keeps a hung peer from blocking the shutdown.
 ROUND_TRIP_S: Final = 2.0
+# A handler that began within this time before the end of the grace period is not overdue. Messages by id or by topic
+# keep arriving, so under steady traffic some handler is always running.
+RECENT_S: Final = 1.0
 # If other work uses up the grace period, keyed agents get this long to stop before the application's shutdown code.
 LATE_KEYS_S: Final = 1.0
 # Keyed agents get this long to stop if the grace period is cut short, for example by ``--reload``.
@@ -56,6 +59,7 @@ class GracePeriod:
         self._drainer = drainer
         self._settling_s = settling_s
         self._has_begun = False
+        self.is_exceeded = False  # Some work has had all its time, and is still running.
 
     async def retire(self, coordination: Coordination) -> None:
         """Take no new work, and give the running work no time limit until ``wait`` is called.
@@ -75,19 +79,28 @@ class GracePeriod:
         self._stop_taking_work(coordination, grace_s)
         loop = self._plane.runtime.loop
         ends_at = loop.time() + grace_s
+
+        def is_idle() -> bool:
+            # Step 4: ``_running`` counts work plus owned slots, so it equals the slots once all work has ended.
+            return self._running(coordination) == owned_slots(coordination)
+
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at):
                     await self._wait_for_callers()
-            # Step 4: ``_running`` counts work plus owned slots, so it equals the slots once all work has ended.
-            await _wait_until(lambda: self._running(coordination) == owned_slots(coordination), ends_at - loop.time())
+            await _wait_until(is_idle, ends_at - RECENT_S - loop.time())
+            earlier_calls = self._plane.mailboxes.handlers.calls()
+            await _wait_until(is_idle, ends_at - loop.time())
         finally:
             keep_last_keys(coordination, is_on=False)
         # Step 5 gets the rest of the grace period.
         await _wait_until(lambda: not self._running(coordination), ends_at - loop.time())
         # If no time was left, the keyed agents still get a moment to stop.
         await _wait_until(lambda: not owned_slots(coordination), min(grace_s, LATE_KEYS_S))
-        if (running := self._running(coordination) - owned_slots(coordination)) > 0:
+        recent_calls = set(self._plane.mailboxes.handlers.calls()).difference(earlier_calls)
+        running = self._running(coordination) - owned_slots(coordination)
+        if running > len(recent_calls):
+            self.is_exceeded = True
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
                 "more time, raise --grace-period-s",

@@ -13,7 +13,6 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -123,7 +122,7 @@ DRAIN_TIMEOUT_S: Final = 5.0
 # briefly, because the backlog of a handler that blocks is in the socket too, and must not be worked off.
 ARRIVALS_S: Final = 0.5
 INTERRUPTED_ARRIVALS_S: Final = 0.1
-# The running handlers then get this long before they are cancelled, unless the grace period has ended.
+# The running handlers then get this long before they are cancelled, unless they have exceeded the grace period.
 HANDLERS_S: Final = 1.0
 # After a failed start, each component gets this long to close.
 ABANDON_STEP_S: Final = 2.0
@@ -173,7 +172,7 @@ class Node:
         self.is_leaving = False
         # ``zmesh-node`` and its workers set this, because they handle the stop signals themselves.
         self.is_supervised = False
-        self._grace_ends_at = inf
+        self._is_hurried = False
         self.home = home
         self._report_to_user = report
         self._incidents = IncidentLog(self._report)
@@ -639,13 +638,12 @@ class Node:
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 
     def limit_exit(self, is_hurried: bool) -> None:
-        """Keep handlers and slow links from prolonging the exit beyond the grace period, which begins now.
+        """Keep slow links from prolonging the exit beyond the grace period, which begins now.
 
-        If the stop ``is_hurried``, they do not prolong it at all. A signal handler may call this.
+        If the stop ``is_hurried``, neither they nor the handlers prolong it at all. A signal handler may call this.
         """
-        grace_s = 0.0 if is_hurried else self.config.grace_period_s
-        self._grace_ends_at = min(self._grace_ends_at, self._loop.time() + grace_s)
-        self.linger.limit_progress(grace_s)
+        self._is_hurried |= is_hurried
+        self.linger.limit_progress(0.0 if is_hurried else self.config.grace_period_s)
 
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages. docs/design/26-stops.md explains the phases.
@@ -694,7 +692,8 @@ class Node:
         arrivals_s = INTERRUPTED_ARRIVALS_S if ending is Ending.INTERRUPTED else ARRIVALS_S
         await mailboxes.start_last_handlers(self._leave_notices.wait_for_answers, arrivals_s)
         self._leave_notices.announce_if_slow()
-        await mailboxes.wait_for_handlers(leaving, min(HANDLERS_S, self._grace_ends_at - self._loop.time()))
+        if not (self._is_hurried or self._grace_period.is_exceeded):
+            await mailboxes.wait_for_handlers(leaving, HANDLERS_S)
         self.durable.stop_delivering()
         await mailboxes.stop_handlers(leaving)
 

@@ -263,6 +263,36 @@ async def test_a_running_handler_gets_one_second_unless_the_stop_is_hurried(mesh
     assert await stop(robot, ending) == pytest.approx(expected_s, abs=0.05)
 
 
+@directed
+async def test_the_handler_of_a_durable_message_is_not_waited_for(mesh):
+    robot = await mesh.node("robot")
+    agent = await robot.agent(ROBOT, handler=(handler := Handler(60)))
+    await robot.call(agent.send, ROBOT, b"1", durable=True)
+    await mesh.until(lambda: handler.begun, 1)
+    assert await stop(robot) < 0.1
+
+
+@pytest.mark.parametrize("takes_s", [0.2, 0.9, 60])
+@directed
+async def test_steady_traffic_through_the_grace_period_loses_only_what_is_overdue(mesh, takes_s, caplog):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot", grace_period_s=3)
+    await robot.agent(ROBOT, handler=(handler := Handler(takes_s)), concurrency=1000)
+    traffic = Traffic(desk, partial((await desk.agent()).send, ROBOT, wait_for_ready=True))
+    await asyncio.sleep(1)
+    await robot.call(node_of(robot.network).finish_running_work)
+    took_s = await stop(robot, as_zmesh_node)
+    await robot.start()
+    await robot.agent(ROBOT, handler=handler)
+    await traffic.end()
+    if takes_s < 1:
+        assert handler.got == traffic.accepted
+        assert warnings(caplog) == []
+    else:
+        assert took_s < 0.5
+        assert "the grace period of 3 s has ended" in caplog.text
+
+
 @pytest.mark.parametrize(("ending", "expected_s"), [(normally, 0.5), (by_ctrl_c, 0.1)])
 @directed
 async def test_a_peer_that_does_not_answer_delays_the_exit_only_briefly(mesh, ending, expected_s):

@@ -92,8 +92,10 @@ class RunningHandlers:
 
     def tasks(self, agent_id: int | None = None) -> list[asyncio.Task[Any] | DeferredReply]:
         """Return the tasks of the suspended handlers, or only of those of one agent."""
-        suspended = (*self.unindexed, *self._indexed)
-        return [call.task for call in suspended if call.task is not None and agent_id in (None, call.agent_id)]
+        return [call.task for call in self.calls() if call.task is not None and agent_id in (None, call.agent_id)]
+
+    def calls(self) -> list[RunningHandler]:
+        return [*self.unindexed, *self._indexed]
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Return the record numbers in ``numbers`` whose messages are still queued or being handled.

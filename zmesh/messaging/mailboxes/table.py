@@ -106,10 +106,17 @@ class Mailboxes(dict[int, Mailbox]):
             mailbox.pause()
 
     async def wait_for_handlers(self, sparing: asyncio.Task[Any] | None, timeout_s: float) -> None:
-        """Wait up to ``timeout_s`` until no handler is running, apart from that in the task ``sparing``."""
+        """Wait up to ``timeout_s`` for the running handlers, apart from that in the task ``sparing``.
+
+        Those of durable messages are not waited for, because their messages are delivered again.
+        """
+
+        def are_done() -> bool:
+            return all(call.task is sparing or call.message.is_durable for call in self.handlers.calls())
+
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await _wait_until(lambda: all(task is sparing for task in self.handlers.tasks()))
+                await _wait_until(are_done)
 
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
         """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""

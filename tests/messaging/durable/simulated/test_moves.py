@@ -14,6 +14,7 @@ from zmesh.messaging.durable.siblings.moves import MOVE_TIMEOUT_S
 from zmesh.messaging.durable.storage.message_table import SequenceEnd
 from zmesh.messaging.protocol.durable.codec import BookmarkAction, BookmarkMessage
 from zmesh.messaging.protocol.durable.effects import SequenceKey
+from zmesh.testing import between
 from zmesh.testing.environment.machine import SimulatedMachine
 
 PACKER = 2
@@ -183,8 +184,9 @@ async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh,
     packer = Packer()
     await packer.register(second)
     await asyncio.sleep(1)
-    await shop.send(range(5))
-    await shop.stop()
+    with mesh.rules(*between((second.name,), (shop.name,), both_ways=False)):
+        await shop.send(range(5))
+        await shop.stop()
     await mesh.until(lambda: len(packer.done) == 5, 5.0)
     await second.stop()
     if former_node != "stopped":
