@@ -147,6 +147,8 @@ class MemberEventHandler:
         event = notice.event
         record = notice.event.record
         self._agent_manager.held.before_record(record)
+        if event.kind is MemberEventKind.LEFT:
+            self._agent_manager.held.before_leave(record.node_id)
         if record.incarnation < self._registry.incarnation_of(record.node_id):
             # The node restarted with its clock set back, so its new sessions would look older than the ones we
             # remember.

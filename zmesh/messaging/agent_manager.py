@@ -69,6 +69,7 @@ from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.held_messages import HeldMessages
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
@@ -560,17 +561,29 @@ class AgentManager:
         Raises ``MessageFailed`` if the TTL expires during the wait, or ``PeerLost`` if the peer is lost.
         """
         outbox = route.outbox
+        if WAITS_FOR_READY.get() and isinstance(outbox, Link) and not outbox.is_reachable:
+            return await self._append_for_next_process(outbox, route, payload, label)
         # A timeout is needed only if the message has a TTL, and may have to wait.
         if not route.ttl_ms or (len(payload) <= outbox.max_unchunked_bytes and has_room(outbox, route.to_agent)):
             return await self._wait_and_append(route, payload, label)
+        return await self._append_within_ttl(route, payload, label)
 
+    async def _append_for_next_process(self, link: Link, route: Route, payload: bytes, label: Label | None) -> int:
+        """Append a message in a record group of its own, so that it alone is kept if the peer has already left."""
+        link.end_record_group()
+        number = await self._append_within_ttl(route, payload, label)
+        link.end_record_group()
+        link.waiting_for_ready.add(number)
+        return number
+
+    async def _append_within_ttl(self, route: Route, payload: bytes, label: Label | None) -> int:
         # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
         route = route.copy()
         ttl_ms = route.ttl_ms
-        to_node = outbox.origin.node_id
-        expires_at = self._runtime.clock() + ttl_ms / 1000
+        to_node = route.outbox.origin.node_id
+        expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else None
         try:
-            async with asyncio.timeout(ttl_ms / 1000):
+            async with asyncio.timeout(ttl_ms / 1000 or None):
                 return await self._wait_and_append(route, payload, label, expires_at)
         except TimeoutError:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None

@@ -130,6 +130,7 @@ async def test_other_workers_get_the_share_of_one_that_leaves(mesh, way, takes_s
     assert sorted(handlers[0].got + handlers[1].got) == traffic.accepted
     assert handlers[0].begun == handlers[0].got
     assert warnings(caplog) == []
+    assert not node_of(desk.network).plane.runtime.statistics.queued_moved
 
 
 @pytest.mark.parametrize("size", [20_000, 300_000])
@@ -148,6 +149,80 @@ async def test_the_answer_follows_the_messages_that_wait_for_a_slow_link(mesh, s
     await robot.agent(ROBOT, handler=handler)
     await traffic.end()
     assert handler.got == traffic.accepted
+
+
+@directed
+async def test_a_task_that_waits_for_a_slow_link_is_handled_by_the_worker_that_it_chose(mesh):
+    desk = await mesh.node("desk")
+    worker = await mesh.node("worker", voter=False)
+    await worker.agent(capabilities=[WORK.name], handler=(handler := Handler()))
+    planner = await desk.agent()
+    await desk.call(planner.send, WORK, b"0", wait_for_ready=True)
+    await asyncio.sleep(1)
+    with mesh.rules(Rule(bytes_per_s=20_000_000)):
+        sending = desk.call(planner.send, WORK, b"%4000000d" % 1)
+        await asyncio.sleep(0.02)
+        assert not sending.done()
+        await stop(worker)
+    assert handler.got == [0, 1]
+
+
+@directed
+async def test_wait_for_ready_does_not_choose_the_last_agent_while_it_leaves(mesh):
+    desk = await mesh.node("desk")
+    worker = await mesh.node("worker")
+    await worker.agent(capabilities=[WORK.name], handler=(handler := Handler(0.3)))
+    planner = await desk.agent()
+    traffic = Traffic(desk, partial(planner.send, WORK, wait_for_ready=True))
+    await asyncio.sleep(1)
+    stopping = asyncio.create_task(stop(worker))
+    await asyncio.sleep(0.02)
+    # A plain send still chooses the leaving agent, and so caches it as a candidate.
+    await desk.call(planner.send, WORK, b"-1")
+    late = desk.call(planner.send, WORK, b"-2", wait_for_ready=True)
+    await stopping
+    await worker.start()
+    await worker.agent(capabilities=[WORK.name], handler=handler)
+    await late
+    await traffic.end()
+    assert sorted(handler.got) == [-2, *traffic.accepted]
+
+
+@directed
+async def test_a_peer_that_joins_during_the_stop_gets_a_notice(mesh):
+    await mesh.node("desk")
+    robot = await mesh.node("robot")
+    await robot.agent(ROBOT, handler=Handler())
+    await begin_slow_exit(mesh, robot)
+    script = await mesh.node("script")
+    await asyncio.sleep(4)
+    assert "robot" in node_of(script.network).registry.table.leave_notices
+
+
+@pytest.mark.parametrize("size", [8, 200_000])
+@pytest.mark.parametrize("away_s", [2, 0.6])
+@pytest.mark.parametrize("after_s", [0.001, 0.02])
+@directed
+async def test_a_sender_that_got_no_notice_keeps_only_what_waits_for_ready(mesh, after_s, away_s, size):
+    desk = await mesh.node("desk", idle_link_s=1)
+    robot = await mesh.node("robot", voter=False, idle_link_s=1)
+    await robot.agent(ROBOT, handler=(handler := Handler()))
+    controller = await desk.agent()
+    await asyncio.sleep(10)
+    await stop(robot)
+    mesh.kill("robot")
+    await asyncio.sleep(after_s)
+    assert not node_of(desk.network).registry.table.leave_notices
+    sends = asyncio.gather(
+        *(desk.call(controller.send, ROBOT, b"%*d" % (size, n), wait_for_ready=n % 3 > 0) for n in range(5)),
+        return_exceptions=True,
+    )
+    await asyncio.sleep(away_s)
+    await robot.start()
+    await robot.agent(ROBOT, handler=handler)
+    await sends
+    await asyncio.sleep(3)
+    assert sorted(handler.got) == [1, 2, 4]
 
 
 @directed
@@ -200,13 +275,15 @@ async def test_a_node_of_0_10_gets_no_notice_and_avoids_a_worker_whose_exit_is_s
 
 @directed
 async def test_a_quick_exit_changes_no_record(mesh):
-    desk = await mesh.node("desk")
+    await mesh.node("desk")
     worker = await mesh.node("worker", voter=False)
-    await worker.agent(ROBOT, [WORK.name], Handler())
+    await worker.agent(ROBOT, [WORK.name], Handler(0.05))
     await asyncio.sleep(1)
+    own_record = node_of(worker.network).own_record
+    await worker.call((await worker.agent()).send, ROBOT, b"1")
+    await asyncio.sleep(0.001)
     assert await stop(worker) < 0.1
-    await asyncio.sleep(1)
-    assert not node_of(desk.network).registry.table.nodes["worker"].record.is_leaving
+    assert not own_record.current.is_leaving
 
 
 @pytest.mark.parametrize("ending", ENDINGS)

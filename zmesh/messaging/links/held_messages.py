@@ -170,8 +170,11 @@ class HeldMessages:
 
     # -- taking messages from a link -----------------------------------------------------------------------------------
 
-    def take(self, link: Link) -> None:
-        """Take the unsent messages for fixed ids from a link that is about to close. Needs the old list of agents."""
+    def take(self, link: Link, numbers: Container[int] | None = None) -> None:
+        """Take the unsent messages for fixed ids from a link that is about to close. Needs the old list of agents.
+
+        If ``numbers`` is given, only the messages with those record numbers are taken.
+        """
         fixed_ids = self._fixed_ids_of(link.node_id)
         if not fixed_ids or link.sent_below == link.next_record:
             return
@@ -179,12 +182,24 @@ class HeldMessages:
         link.flush()
         # After a second restart, a queue can have messages already. Those on the link are older.
         for batch in reversed(list(_unsent_batches(link, fixed_ids))):
+            if numbers is not None and batch.first not in numbers:
+                continue
             link.moved.update(dict.fromkeys(range(batch.first, batch.first + len(batch.payloads)), batch))
             queue = self.queues.setdefault(batch.route.to_agent, HeldQueue())
             queue.batches.appendleft(batch)
             queue.previous_home = (link.node_id, self._registry.incarnation_of(link.node_id))
             queue.avoided_until = self._runtime.clock() + RESTART_NOTICE_S
         self._check_later()
+
+    def before_leave(self, node_id: str) -> None:
+        """``take`` the messages with ``wait_for_ready`` from a node that has left. The others could become stale.
+
+        A leave notice reaches only connected peers. Any other sender learns of the departure after it has happened.
+        """
+        link = self._links.get(node_id)
+        if link is not None and link.waiting_for_ready:
+            self.take(link, link.waiting_for_ready)
+            link.waiting_for_ready.clear()
 
     def before_record(self, record: NodeRecord) -> None:
         """If a record shows that its node has restarted, ``take`` the messages before the registry lists it."""

@@ -182,6 +182,7 @@ class Link(FrameOutbox):
         "session",
         "transport",
         "wait_for_room",
+        "waiting_for_ready",
     )
 
     # Helper objects implement these methods. ``__init__`` assigns them directly, to avoid the cost of a wrapper.
@@ -233,6 +234,8 @@ class Link(FrameOutbox):
         self._optional_records = range(0)
         # These unsent messages outlive the link, and their receipts follow them (see ``held_messages.py``).
         self.moved: dict[int, DeliveryProgress] = {}
+        # These messages were sent with ``wait_for_ready`` while there was no connection.
+        self.waiting_for_ready: set[int] = set()
         self._agents_version = 0  # This session has named the node's agents up to this version.
         # ``release`` notes both sessions' positions here. While neither moves, an idle connection is closed early.
         self._next_record_at_release = NO_RECORD
@@ -998,6 +1001,7 @@ class Link(FrameOutbox):
             if isinstance(effect, Resend):
                 self._resume(effect.frames)
         self.connection.mark_connected()
+        self.waiting_for_ready = {number for number in self.waiting_for_ready if number >= self.sent_below}
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare()
