@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -174,7 +175,7 @@ class MemberEventHandler:
             self._give_up_unless_resumed(record)
         elif event.kind is MemberEventKind.LEFT:
             self._detach(notice, may_return=False)
-            self._give_up_after_last_acks(record.node_id)
+            self._give_up_after_last_acks(record.node_id, self._links.get(record.node_id))
         else:
             # All other events say that the node is up.
             self._connect(record, notice)
@@ -245,17 +246,24 @@ class MemberEventHandler:
         reason = f"node {record.node_id} has not responded for {window_s:g} s"
         self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
 
-    def _give_up_after_last_acks(self, node_id: str, steps: int = PARTING_STEPS) -> None:
-        """Give up a node that has left, but only after its last acknowledgements had time to arrive.
+    def _give_up_after_last_acks(self, node_id: str, link: Link | None, steps: int = PARTING_STEPS) -> None:
+        """Give up a node that has left, but only after its last acknowledgements had time to arrive on ``link``.
 
         It waits in steps, so that the time does not run out while this process is suspended.
         """
         self._cancel_removal(node_id)
+        reason = f"node {node_id} has left the mesh"
+        current = self._links.get(node_id)
         if steps:
             step_s = PARTING_GRACE_S / PARTING_STEPS
-            self._removals[node_id] = self._loop.call_later(step_s, self._give_up_after_last_acks, node_id, steps - 1)
+            next_step = partial(self._give_up_after_last_acks, node_id, link, steps - 1)
+            self._removals[node_id] = self._loop.call_later(step_s, next_step)
+        elif current is not None and current is not link and current.knows_peer_session:
+            # The node's next process is already sending. Its arrival in the view will cancel this timer.
+            window_s = self._timings.resume_window_s
+            self._removals[node_id] = self._loop.call_later(window_s, self._give_up, node_id, reason)
         else:
-            self._give_up(node_id, f"node {node_id} has left the mesh")
+            self._give_up(node_id, reason)
 
     def _give_up(self, node_id: str, reason: str) -> None:
         """Stop waiting for a node to return: close its link and drop its agents. It stays listed until ``_forget``."""

@@ -657,7 +657,7 @@ class Node:
         if is_terminating() and not (self.config.client or self.home.is_revived):
             await self.finish_running_work()
 
-        await self._stop_getting_work()
+        await self._stop_getting_work(ending)
         await self._hand_over_duties(timeout_s)
         await self._finish_handlers(ending, leaving)
         await self._deliver_last_messages(ending, timeout_s)
@@ -671,9 +671,11 @@ class Node:
             return Ending.INTERRUPTED
         return Ending.NORMAL
 
-    async def _stop_getting_work(self) -> None:
+    async def _stop_getting_work(self, ending: Ending) -> None:
         self.is_leaving = True
         self._leave_notices.send()
+        if ending is Ending.INTERRUPTED:
+            self.plane.runtime.tasks.spawn(self.plane.mailboxes.pause_once_blocked(INTERRUPTED_ARRIVALS_S))
         await self._tasks.close()
         if self.reviver is not None:
             await self.reviver.close()

@@ -32,6 +32,8 @@ UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 # A leaving node checks at this interval whether its handlers are done. An event would slow down every handler.
 FINISH_POLL_S: Final = 0.002
+# The event loop counts as blocked if such a check takes this long.
+BLOCKED_S: Final = 0.01
 SWEEP_INTERVAL_S: Final = 0.1
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
@@ -86,6 +88,23 @@ class Mailboxes(dict[int, Mailbox]):
             takes_views=takes_views,
         )
         return mailbox
+
+    async def pause_once_blocked(self, limit_s: float) -> None:
+        """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break.
+
+        The backlog of such handlers is in the sockets, where no mailbox can count it.
+        """
+        clock = self._runtime.clock
+        idle_at = clock()
+        while clock() < idle_at + limit_s:
+            if all(mailbox.is_paused or not mailbox.has_handler for mailbox in self.values()):
+                return
+            checked_at = clock()
+            await asyncio.sleep(FINISH_POLL_S)
+            if clock() < checked_at + BLOCKED_S:
+                idle_at = clock()
+        for mailbox in self.values():
+            mailbox.pause()
 
     async def start_last_handlers(self, wait_for_arrivals: Callable[[], Awaitable[None]], timeout_s: float) -> None:
         """Start the handlers of the messages that are on their way, for up to ``timeout_s``, and then no more.
