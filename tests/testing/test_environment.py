@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.directed import DirectedMesh, directed
 from zmesh import (
     AgentMessage,
     AgentNetwork,
@@ -30,6 +31,7 @@ from zmesh.messaging.protocol.session import ReceiveSession, Verdict
 from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
 from zmesh.testing.environment.data_plane import DataFrame
+from zmesh.testing.world import Stream
 
 FOR_EVER_S = 1e6
 HOUR_S = 3600.0
@@ -227,6 +229,39 @@ def test_a_group_misses_nothing_that_a_cut_delayed() -> None:
         await receipt.delivered(10.0)
 
     assert run(scenario)[0].heard == [b"%d" % number for number in range(6)]
+
+
+@pytest.mark.parametrize(("publisher_name", "subscriber_name"), [("a/2", "b"), ("b", "a/2"), ("a/2", "b/2")])
+@directed
+async def test_events_arrive_at_once_whatever_the_nodes_are_named(
+    mesh: DirectedMesh, publisher_name: str, subscriber_name: str
+) -> None:
+    publisher = await mesh.node(publisher_name)
+    subscriber = await mesh.node(subscriber_name)
+    heard: list[AgentMessage] = []
+    listener = await subscriber.agent(handler=heard.append)
+    await subscriber.call(listener.join_group, "news")
+    speaker = await publisher.agent()
+    await asyncio.sleep(2.0)
+    for count in range(1, 4):
+        await publisher.call(speaker.publish, "news", b"")
+        await asyncio.sleep(0.01)
+        assert len(heard) == count
+
+
+@pytest.mark.parametrize("name", ["b", "b/2"])
+@directed
+async def test_a_malformed_frame_closes_the_connection_whatever_its_sender_is_named(
+    mesh: DirectedMesh, name: str
+) -> None:
+    receiver = await mesh.node("a")
+    sender = await mesh.node(name)
+    stream = Stream(sender.host, "a", lambda _now: None)
+    await mesh.until(lambda: stream.is_open, 5.0)
+    stream.send(DataFrame((b"malformed",)))
+    await asyncio.sleep(0.01)
+    assert receiver.statistics.connections_cut == 1
+    assert not stream.is_open
 
 
 def test_a_node_leaves_and_joins_again() -> None:

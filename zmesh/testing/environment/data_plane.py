@@ -65,6 +65,11 @@ def address_of(endpoint: str) -> str:
     return host
 
 
+def _peer_of(host: Host, node_id: str) -> Host:
+    """The host from which a node has sent something. Its address can differ from its name: "desk/2" is at "desk.2"."""
+    return next(peer for peer in host.world.hosts.values() if peer.identity == node_id)
+
+
 class SimulatedTransport:
     """Sends frames to a peer over a stream."""
 
@@ -161,9 +166,7 @@ class SimulatedInbound:
             self._disconnect_sender(sender)
 
     def _disconnect_sender(self, sender: str) -> None:
-        peer = self._host.world.network.at_address.get(sender)
-        if peer is not None:
-            self._host.world.network.close(peer, self._host)
+        self._host.world.network.close(_peer_of(self._host, sender), self._host)
 
 
 class SimulatedPublishSocket:
@@ -214,7 +217,8 @@ class SimulatedPublishSocket:
             return
         if sender not in self._streams:
             self._early[sender] = []
-            self._streams[sender] = Stream(self._host, sender, lambda now: self._send_early(sender))
+            address = _peer_of(self._host, sender).address
+            self._streams[sender] = Stream(self._host, address, lambda now: self._send_early(sender))
             self._streams[sender].on_timeout = lambda now: self._half_open.setdefault(sender)
         if self._receiver.subscribed(sender, message.topic):
             self._topics.setdefault(sender, {})[message.topic] = None
@@ -222,9 +226,7 @@ class SimulatedPublishSocket:
     def cut(self, node_id: str) -> None:
         """Close the peer's connection: it opens another, and subscribes again."""
         self.forget(node_id)
-        peer = self._host.world.network.at_address.get(node_id)
-        if peer is not None:
-            self._host.world.network.close(peer, self._host)
+        self._host.world.network.close(_peer_of(self._host, node_id), self._host)
 
     def _send_early(self, node_id: str) -> None:
         for frame in self._early.pop(node_id, ()):
@@ -345,8 +347,9 @@ class SimulatedTransports:
         if isinstance(message, DataFrame) and self._inbound is not None:
             self._inbound.take(sender, message)
         elif isinstance(message, PublishedFrame):
+            address = _peer_of(self._host, sender).address
             for subscription in self._subscriptions:
-                if subscription.address == sender:
+                if subscription.address == address:
                     subscription.received(message.data)
         elif isinstance(message, Subscribe | Unsubscribe) and self._publish_socket is not None:
             self._publish_socket.take(sender, message)
