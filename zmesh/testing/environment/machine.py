@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain, count
 from typing import Final
 
 from zmesh.base.model import has_generated_name, is_worker_node
+from zmesh.base.process.loop import Termination
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
@@ -72,7 +73,9 @@ class SimulatedMachine:
             place.planes.machine = SimulatedMachineHome(self, host)
             if not is_named:
                 place.network.config = place.network.config.with_changes(node_id=None)
-            await main(place)
+            # A program that a signal has cancelled ends like any other.
+            with suppress(asyncio.CancelledError):
+                await main(place)
             self._world.push_after(host.busy_s, _end_run, host, host.run, None)
 
         def program(host: Host) -> _ProgramProcess:
@@ -86,6 +89,24 @@ class SimulatedMachine:
         return host
 
 
+def interrupt(host: Host) -> None:
+    """Press Ctrl-C for a program of a ``SimulatedMachine``. That cancels its main task."""
+    process = _process_of(host)
+    host.call(lambda _now: process.main_task.cancel())
+
+
+def terminate(host: Host) -> None:
+    """Send SIGTERM to a program of a ``SimulatedMachine``, which reacts as if ``zmesh.run`` had started it."""
+    process = _process_of(host)
+    host.call(lambda _now: process.termination.on_signal(process.main_task))
+
+
+def _process_of(host: Host) -> _ProgramProcess:
+    if not isinstance(host.process, _ProgramProcess):
+        raise UsageError(f"the host {host.name!r} runs no program of a simulated machine")
+    return host.process
+
+
 def _end_run(host: Host, run: int, _: None) -> None:
     if host.run == run:
         host.kill()
@@ -97,6 +118,13 @@ class _ProgramProcess(CoroutineProcess):
     def __init__(self, host: Host, main: Main, machine: SimulatedMachine) -> None:
         super().__init__(host, main)
         self._machine = machine
+        self.termination = Termination()
+        self.loop.context.run(self.termination.install)
+
+    @property
+    def main_task(self) -> asyncio.Task[None]:
+        # The loop lists its tasks in the order of their creation.
+        return self.loop.tasks()[0]
 
     def ended(self) -> None:
         super().ended()
