@@ -8,4 +8,7 @@ message must be handled once, and in order. After a kill, recovery may take time
 
 A seed has the same steps with real processes and with ``--simulated``, but only the simulator repeats their timing.
 Several real machines are network namespaces, which need root.
+
+With ``--simulated --traffic``, programs and whole machines stop gracefully while every kind of message is being sent.
+No message may be lost, repeated or reordered, QUORUM must keep working, and nothing may log a warning.
 """

@@ -12,23 +12,42 @@ from tests.crashes.nodes import show
 from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.real_driver import run_real
 from tests.crashes.restarts.simulated_driver import run_simulated
-from tests.crashes.restarts.trial import MACHINES, Plan
+from tests.crashes.restarts.traffic import plan as traffic_plan
+from tests.crashes.restarts.traffic.trial import run_traffic
+from tests.crashes.restarts.trial import MACHINES, STEPS, Plan
 
 
 def run(options: argparse.Namespace) -> int:
-    max_machines = len(MACHINES) if options.simulated or os.geteuid() == 0 else 1
-    if (options.machines or 1) > max_machines:
-        raise SystemExit("several real machines need root: use --machines 1, or --simulated")
-    without = tuple(options.without)
+    run_seed = _run_traffic_seed if options.traffic else _run_data_seed
     has_failed = False
     for seed in range(options.seed, options.seed + options.seeds):
-        machines = options.machines or (seed - 1) % max_machines + 1
-        plan = Plan(seed, machines, options.steps, options.kills, options.named, without, options.together)
-        violations = _run_plan(plan, options)
+        machines, violations = run_seed(seed, options)
         summary = ", ".join(f"{each.feature} {each.kind}" for each in violations)
         show({f"seed {seed}, machines: {machines}": summary or "no violation"})
         has_failed |= bool(violations)
     return int(has_failed)
+
+
+def _run_traffic_seed(seed: int, options: argparse.Namespace) -> tuple[int, list[Violation]]:
+    """Return the number of machines, and the violations."""
+    if not options.simulated:
+        raise SystemExit("--traffic runs only in the simulator: add --simulated")
+    if options.kills or options.named or options.together or options.without:
+        raise SystemExit("--kills, --named, --together and --without do not apply to --traffic")
+    steps = traffic_plan.STEPS if options.steps is None else options.steps
+    plan = traffic_plan.draw_plan(seed, options.machines, steps)
+    return len(plan.machines), run_traffic(plan)
+
+
+def _run_data_seed(seed: int, options: argparse.Namespace) -> tuple[int, list[Violation]]:
+    """Return the number of machines, and the violations."""
+    max_machines = len(MACHINES) if options.simulated or os.geteuid() == 0 else 1
+    if (options.machines or 1) > max_machines:
+        raise SystemExit("several real machines need root: use --machines 1, or --simulated")
+    machines = options.machines or (seed - 1) % max_machines + 1
+    steps = STEPS if options.steps is None else options.steps
+    plan = Plan(seed, machines, steps, options.kills, options.named, tuple(options.without), options.together)
+    return machines, _run_plan(plan, options)
 
 
 def _run_plan(plan: Plan, options: argparse.Namespace) -> list[Violation]:

@@ -25,6 +25,7 @@ MACHINES = ("desk", "lamp", "shed")
 # The members of the durable queue groups. The first digit of an agent's id is the number of its machine.
 QUEUES = {11: "billing", 22: "billing", 13: "archive", 32: "archive"}
 NEED_A_MAJORITY = ("QUORUM", "STRONG", "lock")
+STEPS = 8
 DELIVERY_S = 20.0
 # After a kill, nodes wait 30 s for a lost CAUSAL write.
 RECOVERY_S = 45.0
@@ -39,7 +40,7 @@ POLL_S = 0.5
 class Plan:
     seed: int
     machines: int
-    steps: int = 8
+    steps: int = STEPS
     kills: bool = False
     named: bool = False
     without: tuple[str, ...] = ()

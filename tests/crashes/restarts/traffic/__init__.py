@@ -1,0 +1,8 @@
+"""Stops and restarts simulated programs under steady traffic, and checks that a graceful stop loses nothing.
+
+- ``plan``: what a seed decides, which is the programs, their load and the steps.
+- ``application``: what each program sends and serves.
+- ``trial``: carries out a plan on simulated machines.
+- ``history``: the record of a run.
+- ``invariants``: one checker for each property, which reads only the history.
+"""
