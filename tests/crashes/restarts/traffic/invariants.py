@@ -32,6 +32,8 @@ RECONNECT_S = 2.0
 STORE_GAP_S = 5.0
 STOP_S = 2.0
 STOP_BESIDE_CUT_S = 6.0
+# Nodes that stop together can wait in vain for each other's votes. Docker kills a container after this time.
+JOINT_STOP_S = 10.0
 
 
 def check_all(history: History) -> Iterator[Violation]:
@@ -137,6 +139,9 @@ def _may_be_lost(history: History, message: Message, receivers: Sequence[Process
     beyond = [each for each in receivers if _are_separated(history, sender, each)]
     if any(_is_cut(history, each.stopped_at) for each in beyond):
         return True
+    # A broadcast goes to the members that its sender knows, and a cut can keep a new process from meeting them.
+    if message.kind is Kind.BROADCAST and beyond and any(_is_cut(history, each.ready_at) for each in (sender, *beyond)):
+        return True
     if beyond and sender.stop is not Stop.END and _is_cut(history, sender.stopped_at):
         return True
     running = [each for each in receivers if each.ready_at < message.accepted_at < each.ended_at + TRANSIT_S]
@@ -186,10 +191,18 @@ def check_stop_times(history: History) -> Iterator[Violation]:
             limit_s = inf if process.program.sends else STOP_BESIDE_CUT_S
         if process.stop is Stop.SIGTERM:
             limit_s += GRACE_PERIOD_S
+        if any(_stop_together(process, other) for other in history.processes):
+            limit_s = max(limit_s, JOINT_STOP_S)
         duration_s = process.ended_at - process.stopped_at
         if duration_s > limit_s:
             detail = f"{process} needed {duration_s:.2f} s from {process.stopped_at:.2f} s on"
             yield Violation("is slow", str(process.stop), detail)
+
+
+def _stop_together(one: Process, other: Process) -> bool:
+    if one is other or one.program.is_client or other.program.is_client:
+        return False
+    return one.stopped_at <= other.ended_at and other.stopped_at <= one.ended_at
 
 
 # -- disturbances ------------------------------------------------------------------------------------------------------

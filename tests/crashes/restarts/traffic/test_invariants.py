@@ -118,6 +118,12 @@ def test_only_a_real_loss_may_be_logged(restart, text, has_lost, expected):
 
 @pytest.mark.parametrize(("stop", "expected"), [(Stop.CTRL_C, ["is slow"]), (Stop.SIGTERM, [])])
 def test_only_sigterm_has_a_grace_period(restart, stop, expected):
-    restart.new.stop = stop
-    restart.new.ended_at = 23.0
+    restart.old.stop = stop
+    restart.old.ended_at = 13.0
+    assert restart.violations() == expected
+
+
+@pytest.mark.parametrize(("ended_at", "expected"), [(27.0, []), (31.0, ["is slow"])])
+def test_nodes_that_stop_together_get_more_time(restart, ended_at, expected):
+    restart.new.ended_at = ended_at
     assert restart.violations() == expected
