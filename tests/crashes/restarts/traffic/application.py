@@ -179,13 +179,13 @@ class Application:
             handler_s = min(handler_s, SERIAL_HANDLER_S)
         if handler_s:
             await asyncio.sleep(handler_s)
-        message.deliveries.append(Delivery(self.process, position))
+        message.deliveries.append(Delivery(self.process, _now(), position))
 
     async def record_actor_calls(self) -> None:
         """An actor's call counts as handled once for each time that its number is in the stored state."""
         for key in ACTOR_KEYS:
             for number in await self.network.remote(Tally.read, key=key)():
-                self._history.messages[number].deliveries.append(Delivery(self.process, next(self._positions)))
+                self._history.messages[number].deliveries.append(Delivery(self.process, _now(), next(self._positions)))
 
     # -- sending -------------------------------------------------------------------------------------------------------
 

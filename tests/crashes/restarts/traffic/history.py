@@ -31,6 +31,7 @@ class Delivery(NamedTuple):
     """A handler has run to its end."""
 
     process: Process
+    at: float
     # The position of the handler's start, among those of all handlers.
     position: int
 

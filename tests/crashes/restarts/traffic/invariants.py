@@ -23,7 +23,7 @@ TO_ALL = (Kind.TOPIC, Kind.BROADCAST)
 REASSIGNED = (Kind.QUEUE, Kind.DURABLE_WORK, Kind.DURABLE_QUEUE)
 # A message that was accepted this long ago has arrived.
 TRANSIT_S = 0.1
-# A message that was sent this long before a cut may still be unconfirmed, because the slowest handler takes 0.2 s.
+# A message that was sent or handled this long before a cut may be unconfirmed. The slowest handler takes 0.2 s.
 UNCONFIRMED_S = 0.3
 # All members know of a start within this time.
 NEWS_S = 1.0
@@ -85,7 +85,8 @@ def check_repeats(history: History) -> Iterator[Violation]:
     for message in history.messages:
         handlers = Counter(delivery.process for delivery in message.deliveries)
         copies = max(handlers.values(), default=0) if message.kind in TO_ALL else handlers.total()
-        if copies > 1 and not (message.kind in REASSIGNED and _is_cut(history, message.sent_at)):
+        is_unconfirmed = any(_is_cut(history, delivery.at) for delivery in message.deliveries)
+        if copies > 1 and not (message.kind in REASSIGNED and is_unconfirmed):
             names = " and ".join(map(str, handlers))
             yield Violation("is repeated", message.kind, f"{_describe(message)}, handled by {names}")
 
@@ -96,7 +97,7 @@ def check_order(history: History) -> Iterator[Violation]:
     for message in history.messages:
         if message.kind not in (*TO_AN_ID, *TO_ALL):
             continue
-        for process, position in message.deliveries:
+        for process, _, position in message.deliveries:
             stream = (message.kind, message.sender, process.program.number)
             if position < latest.get(stream, position):
                 yield Violation("is reordered", message.kind, f"{_describe(message)} to {process}")
@@ -106,10 +107,11 @@ def check_order(history: History) -> Iterator[Violation]:
 def check_stale_commands(history: History) -> Iterator[Violation]:
     """A plain send does not reach a later process, unless a cut has made the stop look like a crash."""
     for message in history.messages:
-        if message.kind is Kind.COMMAND and not _is_cut(history, message.sent_at):
-            for process, _ in message.deliveries:
-                if message.accepted_at < process.started_at:
-                    yield Violation("is stale", message.kind, f"{_describe(message)} to {process}")
+        if message.kind is not Kind.COMMAND:
+            continue
+        is_stale = any(message.accepted_at < delivery.process.started_at for delivery in message.deliveries)
+        if is_stale and not _hides_a_stop(history, message.sender, _receivers(history, message)):
+            yield Violation("is stale", message.kind, _describe(message))
 
 
 def _receivers(history: History, message: Message) -> list[Process]:
@@ -136,9 +138,9 @@ def _may_be_lost(history: History, message: Message, receivers: Sequence[Process
     if message.kind in (*DURABLE, Kind.ACTOR) or not _is_cut(history, message.accepted_at):
         return False
     sender = message.sender
-    beyond = [each for each in receivers if _are_separated(history, sender, each)]
-    if any(_is_cut(history, each.stopped_at) for each in beyond):
+    if _hides_a_stop(history, sender, receivers):
         return True
+    beyond = [each for each in receivers if _are_separated(history, sender, each)]
     # A broadcast goes to the members that its sender knows, and a cut can keep a new process from meeting them.
     if message.kind is Kind.BROADCAST and beyond and any(_is_cut(history, each.ready_at) for each in (sender, *beyond)):
         return True
@@ -220,6 +222,11 @@ def _is_cut(history: History, at: float) -> bool:
 def _are_separated(history: History, one: Process, other: Process) -> bool:
     machine = history.disturbance.machine
     return (one.program.machine == machine) != (other.program.machine == machine)
+
+
+def _hides_a_stop(history: History, sender: Process, receivers: Sequence[Process]) -> bool:
+    """Whether one of the receivers has stopped while a cut separated it from the sender."""
+    return any(_is_cut(history, each.stopped_at) and _are_separated(history, sender, each) for each in receivers)
 
 
 def _disturbed_s(history: History, start: float, end: float) -> float:

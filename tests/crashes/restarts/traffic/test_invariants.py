@@ -20,7 +20,7 @@ class Restart:
         self.history = History(2.0, 19.0, [self.server, self.old, self.new])
 
     def send(self, kind, at, *handlers, position=0):
-        deliveries = [Delivery(process, position) for process in handlers]
+        deliveries = [Delivery(process, at, position) for process in handlers]
         self.history.messages.append(Message(kind, self.server, 2, at, at, deliveries=deliveries))
 
     def fail(self, kind, at):
