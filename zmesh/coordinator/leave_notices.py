@@ -136,5 +136,8 @@ async def _answer(link: Link) -> None:
 def _send_optional(link: Link, control: ControlMessage) -> None:
     """Send a control message whose acknowledgement no shutdown waits for."""
     with suppress(NetworkError):
+        first = link.next_record
         link.append_control(control)
-        link.mark_optional(link.next_record - 1)
+        # The link may have put the causes of ``CAUSAL`` writes ahead of it.
+        for number in range(first, link.next_record):
+            link.mark_optional(number)

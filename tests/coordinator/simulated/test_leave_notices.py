@@ -304,6 +304,54 @@ async def test_a_backlog_is_not_worked_off(mesh, takes_s, ending, caplog):
     assert "(agent_closed)" in caplog.text
 
 
+@pytest.mark.parametrize(("blocks_s", "most"), [(0.2, 3), (0.02, 12)])
+@directed
+async def test_ctrl_c_does_not_work_off_the_backlog_of_a_handler_that_blocks(mesh, blocks_s, most):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    moves = []
+
+    def move(message):
+        moves.append(message.payload)
+        robot.host.spend(blocks_s)
+
+    @zmesh.function(durable=True)
+    async def patrol(context: zmesh.Context) -> None:
+        await context.step(asyncio.sleep, 60)
+
+    await robot.agent(ROBOT, handler=move)
+    # The job's step delays the later phases of the stop.
+    await robot.call(robot.network.serve, patrol)
+    await robot.call(robot.network.remote(patrol).spawn)
+    await asyncio.sleep(1)
+    controller = await desk.agent()
+    sending = Traffic(desk, partial(controller.send, ROBOT))
+    await asyncio.sleep(0.3)
+    robot.host.call(lambda _now: moves.clear())
+    await stop(robot, by_ctrl_c)
+    assert len(moves) <= most
+    await asyncio.gather(sending.end(), return_exceptions=True)
+
+
+@pytest.mark.parametrize("away_s", [0.05, 0.2])
+@directed
+async def test_the_end_of_a_process_does_not_end_the_session_of_its_successor(mesh, away_s, monkeypatch):
+    await mesh.node("hub")
+    server = await mesh.node("server")
+    await server.agent(ROBOT, handler=(handler := Handler(1)))
+    script = await mesh.node("script", voter=False)
+    await script.call((await script.agent()).request, ROBOT, b"1", wait_for_ready=True)
+    await stop(script)
+    await asyncio.sleep(away_s)
+    # The server learns of the new process only after that has sent its request.
+    node = node_of(server.network)
+    notify_later = partial(node.plane.runtime.loop.call_later, 0.8, node.member_events.notify)
+    monkeypatch.setattr(node.member_events, "notify", notify_later)
+    await script.start()
+    await script.call((await script.agent()).request, ROBOT, b"2", wait_for_ready=True)
+    assert handler.got == [1, 2]
+
+
 @pytest.mark.parametrize("ending", [normally, by_ctrl_c])
 @pytest.mark.parametrize("method", ["send", "send_message"])
 @directed
