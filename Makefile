@@ -245,16 +245,16 @@ check: $(VENV)/.installed-dev
 	$(BIN)/python docs/reference.py --check
 	$(BIN)/python dev/generate_blocking.py --check
 
-# tests/selection.py describes the three tiers.
+# tests/runner/selection.py describes the three tiers.
 TIER_OPTIONS = $(TESTS) $(if $(RECORD),--record)
 
 .PHONY: test
 test: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.run quick $(TIER_OPTIONS)
+	@$(BIN)/python -m tests.runner.run quick $(TIER_OPTIONS)
 
 .PHONY: test-core
 test-core: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.run core $(TESTS)
+	@$(BIN)/python -m tests.runner.run core $(TESTS)
 
 .PHONY: test-bindings
 test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
@@ -262,7 +262,7 @@ test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
 
 .PHONY: test-macos
 test-macos: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.systems.imitation -m tests.run quick $(TESTS)
+	@$(BIN)/python -m tests.systems.imitation -m tests.runner.run quick $(TESTS)
 
 .PHONY: test-windows
 test-windows: build/wine/.installed
@@ -270,11 +270,11 @@ test-windows: build/wine/.installed
 
 .PHONY: test-standard
 test-standard: test-requirements
-	@$(BIN)/python -m tests.run standard $(TIER_OPTIONS)
+	@$(BIN)/python -m tests.runner.run standard $(TIER_OPTIONS)
 
 .PHONY: test-extended
 test-extended: test-requirements zeromq-programs
-	@$(BIN)/python -m tests.run extended $(TIER_OPTIONS)
+	@$(BIN)/python -m tests.runner.run extended $(TIER_OPTIONS)
 ifeq ($(TESTS),)
 	@$(MAKE) --no-print-directory test-macos
 	@if $(CAN_INSTALL_WINE); then $(MAKE) --no-print-directory test-windows; else echo 'skipped: $(WINE_NEEDS)' >&2; fi
@@ -307,7 +307,7 @@ $(VENV)/.installed-mutants: $(VENV)/.installed-dev
 
 .PHONY: mutants
 mutants: $(VENV)/.installed-mutants
-	@$(BIN)/python -m tests.mutants $(FILES) $(if $(TESTS),--tests $(TESTS)) $(if $(SINCE),--since $(SINCE)) \
+	@$(BIN)/python -m tests.runner.mutants $(FILES) $(if $(TESTS),--tests $(TESTS)) $(if $(SINCE),--since $(SINCE)) \
 	  $(if $(SAMPLE),--sample $(SAMPLE)) $(if $(SEED),--seed $(SEED))
 
 $(VENV)/.installed-coverage: $(VENV)/.installed-dev

@@ -25,15 +25,15 @@ from hypothesis import HealthCheck, settings
 from zmq.utils import garbage
 
 from perf.harness.servers import release_ports
-from tests.durations import read_slow_names
-from tests.selection import name_of, only_computes, tiers_of
+from tests.runner.durations import read_slow_names
+from tests.runner.selection import name_of, only_computes, tiers_of
 from zmesh.base.process.forks import direct_descriptors, locked_descriptors
 from zmesh.registry.protocol import view
 from zmesh.testing.plugin import local_mesh  # noqa: F401  # a fixture
 
 pytest_plugins = [
-    "tests.durations",
-    "tests.plain_pytest",
+    "tests.runner.durations",
+    "tests.runner.plain_pytest",
     "tests.support.directories",
     "tests.support.namespaces",
     "tests.support.routers",

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests import selection
+from tests.runner import selection
 from tests.support import CORE_ONLY
 from tests.tools.programs import PATIENCE_S, ROOT, environment, example, start_node
 

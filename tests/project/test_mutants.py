@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.covering import covering_tests
+from tests.runner.covering import covering_tests
 
 pytestmark = [pytest.mark.computes, pytest.mark.system]  # `make test-all` installs Cosmic Ray
 
@@ -16,7 +16,7 @@ SOURCE = "zmesh/base/backoff.py"
 
 def mutants(*arguments):
     pytest.importorskip("cosmic_ray", reason="`make mutants` installs it")
-    command = [sys.executable, "-m", "tests.mutants", *map(str, arguments)]
+    command = [sys.executable, "-m", "tests.runner.mutants", *map(str, arguments)]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
 
 

@@ -8,16 +8,16 @@ import sys
 
 import pytest
 
-from tests.plain_pytest import QUICK_TIER_NOTE
+from tests.runner.plain_pytest import QUICK_TIER_NOTE
 from tests.tools.programs import ROOT, environment
 
 pytestmark = pytest.mark.computes
 
 CONFTEST = """
-from tests import selection
+from tests.runner import selection
 
 selection.quick_files = lambda: {"test_listed.py"}
-pytest_plugins = ["tests.plain_pytest"]
+pytest_plugins = ["tests.runner.plain_pytest"]
 """
 LISTED = """
 import pytest

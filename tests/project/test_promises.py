@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
 from tests.mistakes.plant import mistakes
+from tests.runner.selection import read_table
 
 TESTS = Path(__file__).parents[1]
 DOCS = TESTS.parent / "docs"
 PAGES = [page.read_text(encoding="utf-8") for page in sorted(DOCS.rglob("*.md"))]
 GUARANTEES = "Guarantees of "
-SHOWN_BY: dict[str, dict[str, list[str]]] = tomllib.loads((TESTS / "promises.toml").read_text(encoding="utf-8"))
+SHOWN_BY: dict[str, dict[str, list[str]]] = read_table("promises.toml")
 
 
 def sections_of(page: str) -> list[tuple[str, str]]:
@@ -63,7 +63,7 @@ def test_every_listed_mistake_can_still_be_planted() -> None:
 
 
 def test_each_protection_has_its_test() -> None:
-    shown_by: dict[str, dict[str, str]] = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
+    shown_by: dict[str, dict[str, str]] = read_table("threats.toml")
     sections = sections_of((DOCS / "concepts/threat-model.md").read_text(encoding="utf-8"))
     threats = {title: re.findall(r"^\| (?!Threat \|)(.+?) \| ", text, re.MULTILINE) for title, text in sections}
     assert sum(map(len, threats.values())) > 30

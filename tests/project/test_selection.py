@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 import zmesh.tools.node  # noqa: F401 - it imports all modules that have commands
-from tests import durations, selection
 from tests.project.test_promises import missing_tests
 from tests.released.surface import routes
+from tests.runner import durations, selection
 from zmesh.tools.framework.options import COMMANDS
 
 pytestmark = pytest.mark.computes

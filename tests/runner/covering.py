@@ -18,7 +18,7 @@ import pytest
 
 RECORD = Path("covering.json")
 SELECTED = Path("selected.json")
-PYTEST = [sys.executable, "-m", "pytest", "-xq", "-m", "not slow and not system", "-p", "tests.covering"]
+PYTEST = [sys.executable, "-m", "pytest", "-xq", "-m", "not slow and not system", "-p", "tests.runner.covering"]
 TIMEOUT_FACTOR = 3  # a mutant that makes the tests this many times slower counts as killed
 MIN_TIMEOUT_S = 30.0
 

@@ -2,8 +2,8 @@
 
 PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before pytest loads it.
 
-A listed test has the marker ``slow``. ``python -m tests.run TIER --record`` updates the list from the tests that it
-runs. A new test is not listed, so CI runs it until it has been recorded.
+A listed test has the marker ``slow``. ``python -m tests.runner.run TIER --record`` updates the list from the tests
+that it runs. A new test is not listed, so CI runs it until it has been recorded.
 """
 
 import os
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.selection import name_of
+from tests.runner.selection import name_of
 
 SLOW_TESTS = Path(__file__).with_name("slow.txt")
 HEADER = "# Written by `make test-all RECORD=1`: see durations.py.\n"

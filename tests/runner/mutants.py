@@ -20,8 +20,8 @@ from pathlib import Path
 from cosmic_ray.work_db import WorkDB, use_db
 from cosmic_ray.work_item import TestOutcome, WorkerOutcome, WorkResult
 
-from tests.covering import MIN_TIMEOUT_S, PYTEST, TIMEOUT_FACTOR
 from tests.mistakes.plant import ROOT, copy_checkout
+from tests.runner.covering import MIN_TIMEOUT_S, PYTEST, TIMEOUT_FACTOR
 
 COSMIC_RAY = [sys.executable, "-m", "cosmic_ray.cli"]
 SESSION = "session.sqlite"
@@ -116,8 +116,8 @@ def run(options: argparse.Namespace, copy: Path) -> int:
     (copy / CONFIG).write_text(
         "[cosmic-ray]\n"
         f"module-path = {json.dumps([str(file) for file in options.files])}\n"
-        f"timeout = {2 * MIN_TIMEOUT_S + TIMEOUT_FACTOR * duration_s}\n"  # tests.covering has a shorter one
-        f"test-command = {json.dumps(shlex.join([sys.executable, '-m', 'tests.covering']))}\n"
+        f"timeout = {2 * MIN_TIMEOUT_S + TIMEOUT_FACTOR * duration_s}\n"  # tests.runner.covering has a shorter one
+        f"test-command = {json.dumps(shlex.join([sys.executable, '-m', 'tests.runner.covering']))}\n"
         '[cosmic-ray.distributor]\nname = "local"\n',
         encoding="utf-8",
     )

@@ -6,7 +6,7 @@ import inspect
 
 import pytest
 
-from tests.selection import quick_files
+from tests.runner.selection import quick_files
 
 RUNS_QUICK_TIER = pytest.StashKey[bool]()
 QUICK_TIER_NOTE = "Plain pytest selects the quick tier. For other tests, name a folder or file, or run 'make test-all'."

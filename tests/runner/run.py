@@ -1,4 +1,4 @@
-"""Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.run TIER [PATH ...]``.
+"""Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.runner.run TIER [PATH ...]``.
 
 Other arguments go to pytest. The tier ``quick`` includes ``make check``. ``core`` is no tier, but the tests of the
 core, which ``support/core_run.py`` describes.
@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from tests import durations, selection
+from tests.runner import durations, selection
 from tests.support import CORE_ONLY
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 USABLE_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 CORES = min(USABLE_CORES, 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
@@ -146,10 +146,12 @@ def run_large_tier(tier, files, arguments):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__, allow_abbrev=False)
+    parser = argparse.ArgumentParser(prog="python -m tests.runner.run", description=__doc__, allow_abbrev=False)
     parser.add_argument("tier", choices=(*selection.TIERS, "core"))
     parser.add_argument("paths", nargs="*", type=Path, help="folders or files below tests/ (default: all)")
-    parser.add_argument("--record", action="store_true", help="update tests/slow.txt from the measured CPU times")
+    parser.add_argument(
+        "--record", action="store_true", help="update tests/runner/slow.txt from the measured CPU times"
+    )
     options, arguments = parser.parse_known_args()
     for path in options.paths:
         if not files_of("extended", [path.resolve()]):

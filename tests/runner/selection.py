@@ -12,7 +12,7 @@ that is not marked ``slow``, or else its first.
 import tomllib
 from pathlib import Path
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 TIERS = ("quick", "standard", "extended")
 CORE_FOLDERS = (
     *("base", "serialization", "security", "transport", "registry", "messaging", "state", "coordinator"),
@@ -39,7 +39,7 @@ ON_EVERY_TRANSPORT = (
 
 
 def read_table(name: str) -> dict:
-    return tomllib.loads((TESTS / name).read_text(encoding="utf-8"))
+    return tomllib.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
 
 
 def quick_names() -> set[str]:
