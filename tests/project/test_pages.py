@@ -29,7 +29,7 @@ from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.options import Parser, add_flags
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+PAGES = [*ROOT.glob("*.md"), ROOT / "examples/README.md", *(ROOT / "docs").rglob("*.md")]
 NAMES = {str(page.relative_to(ROOT)): page for page in PAGES}
 CODE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_GUIDE_BYTES = 15_000
@@ -64,6 +64,12 @@ def test_every_link_leads_somewhere(name: str) -> None:
         if not found.exists() or (anchor and anchor not in anchors(found)):
             dead.append(target)
     assert dead == []
+
+
+def test_the_index_of_the_examples_lists_each_script_and_folder() -> None:
+    listed = re.findall(r"^\| \[([\w.]+)", text_of("examples/README.md"), re.MULTILINE)
+    examples = [path.name for path in (ROOT / "examples").glob("[a-z]*") if path.is_dir() or path.suffix == ".py"]
+    assert sorted(listed) == sorted(examples)
 
 
 PATHS = re.compile(

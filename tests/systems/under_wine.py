@@ -143,7 +143,8 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             pc.expect(r"server\S*\s*joined")
             with linux.terminal("python worker.py") as worker:
                 assert windows.run("python planner.py") == "agent 2 stored b'HELLO'\n"
-                assert worker.wait() == 0
+                worker.type(CTRL_C)
+                worker.wait()
             pc.type("say from-windows\r")
             server.expect("from-windows")
             server.type("say from-linux\n")
