@@ -18,11 +18,11 @@ include dev/examples.mk
 
 .PHONY: help
 help:
-	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
-	@echo 'make test      lint, types and a test of every feature; changes nothing outside this checkout'
-	@echo 'make test-all  the same, then test-standard (as in CI) and test-extended, below TESTS if it is set'
+	@echo 'make demo      install into $(VENV) and watch three nodes discover each other and exchange messages'
+	@echo 'make test      a test of every feature; changes nothing outside this checkout'
+	@echo 'make check     the linter, the formatter, the type checker and the import rules'
+	@echo 'make test-all  check, site, test, test-standard and test-extended; TESTS limits the tests to a folder'
 	@echo 'make test-core the tests of the core, with the imports of functions and the gateway refused'
-	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
 	@echo 'make test-macos     make test, under an emulation of macOS'
@@ -55,6 +55,9 @@ check: $(VENV)/.installed-dev
 
 # tests/runner/selection.py describes the three tiers.
 TIER_OPTIONS = $(TESTS) $(if $(RECORD),--record)
+PARTS = computes real system
+PART_OPTIONS = $(addprefix --part=,$(PARTS))
+PART_REQUIREMENTS = $(VENV)/.installed-dev $(if $(filter system,$(PARTS)),test-requirements)
 
 .PHONY: test
 test: $(VENV)/.installed-dev
@@ -77,19 +80,19 @@ test-windows: build/wine/.installed
 	$(BIN)/python -m pytest -v tests/systems/under_wine.py
 
 .PHONY: test-standard
-test-standard: test-requirements
-	@$(BIN)/python -m tests.runner.run standard $(TIER_OPTIONS)
+test-standard: $(PART_REQUIREMENTS)
+	@$(BIN)/python -m tests.runner.run standard $(TIER_OPTIONS) $(PART_OPTIONS)
 
 .PHONY: test-extended
-test-extended: test-requirements zeromq-programs
-	@$(BIN)/python -m tests.runner.run extended $(TIER_OPTIONS)
+test-extended: test-requirements zeromq-programs $(VENV)/.installed-model
+	@$(BIN)/python -m tests.runner.run extended $(TIER_OPTIONS) $(PART_OPTIONS)
 ifeq ($(TESTS),)
 	@$(MAKE) --no-print-directory test-macos
 	@if $(CAN_INSTALL_WINE); then $(MAKE) --no-print-directory test-windows; else echo 'skipped: $(WINE_NEEDS)' >&2; fi
 endif
 
 .PHONY: test-all
-test-all: test test-standard test-extended
+test-all: check site test test-standard test-extended
 
 .PHONY: mistakes
 mistakes: $(VENV)/.installed-dev

@@ -25,7 +25,7 @@ from hypothesis import HealthCheck, settings
 from zmq.utils import garbage
 
 from perf.harness.servers import release_ports
-from tests.runner.durations import read_slow_names
+from tests.runner.durations import LIMIT, limits_of, read_slow_tests
 from tests.runner.selection import name_of, only_computes, tiers_of
 from zmesh.base.process.forks import direct_descriptors, locked_descriptors
 from zmesh.registry.protocol import view
@@ -107,7 +107,7 @@ _remember_abandoned_tasks()
 
 @pytest.hookimpl(tryfirst=True)  # before ``-m`` chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    slow_names = read_slow_names()
+    slow_names = set(read_slow_tests())
     for item in items:
         if only_computes(item.path):
             item.add_marker("computes")
@@ -119,6 +119,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("slow")
     for item, tier in zip(items, tiers_of(items, transport), strict=True):
         item.add_marker(tier)
+    for item, limit_s in zip(items, limits_of(items, slow_names), strict=True):
+        item.stash[LIMIT] = limit_s
 
 
 @pytest.hookimpl(wrapper=True)
@@ -133,6 +135,16 @@ def _encodable(value):
     if type(value) is dict:
         return {key: _encodable(each) for key, each in value.items()}
     return type(value)(map(_encodable, value)) if type(value) in (list, tuple) else value
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Importing the tests creates millions of objects that stay alive. Searching them for garbage only takes time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:

@@ -1,11 +1,11 @@
 """Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.runner.run TIER [PATH ...]``.
 
-Other arguments go to pytest. The tier ``quick`` includes ``make check``. ``core`` is no tier, but the tests of the
-core, which ``support/core_run.py`` describes.
+Other arguments go to pytest. ``core`` is no tier, but the tests of the core, which ``tests/support/core_run.py``
+describes.
 
 Tests that compute run first, one on each core. Tests in real time follow when the cores are free: they mostly wait, so
-more of them run at once, and nothing else makes them miss their deadlines. The tests of whole nodes are then repeated
-on each transport between machines. To do that for any test, set ``TEST_TRANSPORT`` to ``zeromq`` or ``tls``.
+more of them run at once. The tests of whole nodes are then repeated on each transport between machines. To do that for
+any test, set ``TEST_TRANSPORT`` to ``zeromq`` or ``tls``.
 """
 
 import argparse
@@ -28,6 +28,7 @@ ROOT = Path(__file__).parents[2]
 USABLE_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 CORES = min(USABLE_CORES, 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
+MAX_UNLISTED_SHOWN = 10
 # The default of macOS takes half of the 103 bytes that the path of a Unix socket may have.
 TEMPORARY_ROOT = "/tmp" if sys.platform == "darwin" else None
 
@@ -35,7 +36,17 @@ TEMPORARY_ROOT = "/tmp" if sys.platform == "darwin" else None
 class Case(NamedTuple):
     name: str
     outcome: str
-    cost: float | None = None  # see durations.py
+    measurement: durations.Measurement | None = None
+
+
+class Run(NamedTuple):
+    """One run of pytest with xdist."""
+
+    title: str
+    markers: str
+    workers: int
+    files: list[str]
+    transport: str | None = None
 
 
 def run_pytest(markers, files, arguments, output=None, **variables):
@@ -52,13 +63,6 @@ def run_pytest(markers, files, arguments, output=None, **variables):
     if code not in (0, NO_TESTS) and all(case.outcome != "failed" for case in cases):
         cases.append(Case("pytest itself", "failed"))
     return cases
-
-
-def run_with_xdist(title, markers, workers, files, arguments, **variables):
-    if not files:
-        return []
-    print(f"\n== {title}", flush=True)
-    return run_pytest(markers, files, [f"-n{workers}", "--dist=worksteal", *arguments], **variables)
 
 
 def run_in_shards(title, markers, workers, files, arguments):
@@ -85,7 +89,7 @@ def read_case(element):
         return Case(name, "failed")
     if "skipped" in kinds:
         return Case(name, "skipped")
-    return Case(name, "passed", float(properties["cost"]))
+    return Case(name, "passed", durations.Measurement(float(properties["cpu_s"]), float(properties["limit_s"])))
 
 
 def files_of(tier, paths):
@@ -111,13 +115,7 @@ def split_by_kind(files):
 
 def run_quick_tier(files, arguments):
     computing, real_time = split_by_kind(files)
-    with tempfile.TemporaryFile("w+") as log:
-        with subprocess.Popen(["make", "--no-print-directory", "check"], stdout=log, stderr=log) as checking:
-            cases = run_in_shards("tests that compute", "quick and computes", max(CORES - 1, 1), computing, arguments)
-        log.seek(0)
-        print(f"\n== lint and types\n{log.read()}", end="", flush=True)
-    if checking.returncode:
-        cases.append(Case("make check: see 'lint and types' above", "failed"))
+    cases = run_in_shards("tests that compute", "quick and computes", CORES, computing, arguments)
     return cases + run_in_shards("tests in real time", "quick and not computes", 2 * CORES, real_time, arguments)
 
 
@@ -134,25 +132,49 @@ def run_core_tests(files, arguments):
     return cases + run_in_shards("quick tests of the other folders", "quick", 2 * CORES, others, arguments)
 
 
-def run_large_tier(tier, files, arguments):
+def plan(tier, parts, files):
+    """The runs of pytest for these parts of the standard or the extended tier."""
     computing, real_time = split_by_kind(files)
-    cases = run_with_xdist("tests that compute", f"{tier} and computes", CORES, computing, arguments)
-    cases += run_with_xdist("tests in real time", f"{tier} and not computes", 2 * CORES, real_time, arguments)
-    for transport, prefixes in selection.REPEATED_ON.items():
-        repeated = [file for file in files if file.startswith(prefixes)]
-        title = f"tests over {transport}"
-        cases += run_with_xdist(title, tier, 2 * CORES, repeated, arguments, TEST_TRANSPORT=transport)
+    runs = []
+    if "computes" in parts:
+        runs.append(Run("tests that compute", f"{tier} and {selection.PARTS['computes']}", CORES, computing))
+    # The other two parts share their runs, because each worker takes long to collect the tests.
+    waiting = [selection.PARTS[part] for part in parts if part != "computes"]
+    if waiting:
+        markers = f"{tier} and ({' or '.join(waiting)})"
+        runs.append(Run("tests in real time", markers, 2 * CORES, files if "system" in parts else real_time))
+        for transport, prefixes in selection.REPEATED_ON.items():
+            repeated = [file for file in files if file.startswith(prefixes)]
+            runs.append(Run(f"tests over {transport}", markers, 2 * CORES, repeated, transport))
+    return [run for run in runs if run.files]
+
+
+def run_large_tier(tier, parts, files, arguments):
+    cases = []
+    for run in plan(tier, parts, files):
+        print(f"\n== {run.title}", flush=True)
+        variables = {"TEST_TRANSPORT": run.transport} if run.transport else {}
+        cases += run_pytest(run.markers, run.files, [f"-n{run.workers}", "--dist=worksteal", *arguments], **variables)
     return cases
+
+
+def print_unlisted(measurements):
+    names = durations.unlisted(measurements)
+    if names:
+        print(f"\n== note: {len(names)} costly cases are not in tests/runner/slow.txt; RECORD=1 adds them")
+    for name in names[:MAX_UNLISTED_SHOWN]:
+        print(f"{measurements[name].cpu_s:5.1f} s  {name}")
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.runner.run", description=__doc__, allow_abbrev=False)
     parser.add_argument("tier", choices=(*selection.TIERS, "core"))
     parser.add_argument("paths", nargs="*", type=Path, help="folders or files below tests/ (default: all)")
-    parser.add_argument(
-        "--record", action="store_true", help="update tests/runner/slow.txt from the measured CPU times"
-    )
+    parser.add_argument("--part", action="append", choices=selection.PARTS, help="can be repeated (default: all)")
+    parser.add_argument("--record", action="store_true", help="update tests/runner/slow.txt from the CPU times")
     options, arguments = parser.parse_known_args()
+    if options.part and options.tier not in ("standard", "extended"):
+        parser.error("only the standard and the extended tier have parts")
     for path in options.paths:
         if not files_of("extended", [path.resolve()]):
             parser.error(f"{path} has no tests: name a folder or file below tests/, such as tests/state")
@@ -162,13 +184,17 @@ def main():
     os.chdir(ROOT)
     is_quick = options.tier == "quick"
     runners = {"quick": run_quick_tier, "core": run_core_tests}
-    cases = runners.get(options.tier, partial(run_large_tier, options.tier))(files, arguments)
+    cases = runners.get(options.tier, partial(run_large_tier, options.tier, options.part or selection.PARTS))(
+        files, arguments
+    )
     is_whole = not options.paths and not arguments
     if is_quick and is_whole:
         for name in selection.not_run(selection.quick_names(), {case.name for case in cases}):
             cases.append(Case(f"{name} is selected, but does not exist, or has the marker `system`", "failed"))
+    measurements = {case.name: case.measurement for case in cases if case.measurement is not None}
     if options.record:
-        durations.record({case.name: case.cost for case in cases if case.cost is not None})
+        durations.record(measurements)
+    print_unlisted(measurements)
 
     print(f"\n== {time.monotonic() - began:.0f} s, and {durations.cpu_time_s():.0f} s of CPU time")
     for case in cases:

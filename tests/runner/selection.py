@@ -5,6 +5,8 @@
   first of each promise in ``promises.toml``.
 - ``extended`` has the other slow tests, the ablations, and most repetitions on further transports.
 
+The standard and the extended tier have three parts, which can run separately: see ``PARTS``.
+
 A name is ``FILE::TEST`` or ``FILE::TEST[CASE]``, below ``tests/``. Without a case, it selects the test's first one
 that is not marked ``slow``, or else its first.
 """
@@ -14,6 +16,8 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
 TIERS = ("quick", "standard", "extended")
+# The markers of each part. Only ``system`` needs more than the packages of ``make test``.
+PARTS = {"computes": "computes and not system", "real": "not computes and not system", "system": "system"}
 CORE_FOLDERS = (
     *("base", "serialization", "security", "transport", "registry", "messaging", "state", "coordinator"),
     *("topics", "node", "client", "testing"),
@@ -92,6 +96,20 @@ def select(items: list, names: set[str]) -> list:
     return list(chosen.values())
 
 
+def is_extended(item) -> bool:
+    """Whether the item's markers keep it out of CI, unless a list names it."""
+    return bool(item.get_closest_marker("slow") or item.get_closest_marker("ablation"))
+
+
+def first_cases(items: list) -> list:
+    """The first case of each test that is neither slow nor an ablation."""
+    first = {}
+    for item in items:
+        if not is_extended(item):
+            first.setdefault(name_of(item).partition("[")[0], item)
+    return list(first.values())
+
+
 def tiers_of(items: list, transport: str | None) -> list[str]:
     """The tier of each of pytest's items. ``transport`` is ``None`` unless the run is a repetition."""
     chosen = {}
@@ -103,7 +121,7 @@ def tiers_of(items: list, transport: str | None) -> list[str]:
 
 
 def _tier_by_cost(item, transport: str | None) -> str:
-    if item.get_closest_marker("slow") or item.get_closest_marker("ablation"):
+    if is_extended(item):
         return "extended"
     name = name_of(item)
     runs_on_zeromq_too = transport == "tls" or (transport is None and name.startswith(WHOLE_NODES))

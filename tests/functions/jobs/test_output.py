@@ -319,6 +319,7 @@ def test_values_become_json_and_are_checked_at_once():
         context.emit("x" * (256 * KIB - 1))
 
 
+@pytest.mark.system
 def test_threads_emit_for_their_steps_in_an_etcd(tmp_path):
     need_etcd()
 

@@ -24,6 +24,7 @@ async def make_room(etcd):
         await administer(etcd, "maintenance/alarm", {"action": "DEACTIVATE", **alarm})
 
 
+@pytest.mark.system
 def test_etcd_refuses_new_jobs_before_it_is_full_and_then_makes_running_jobs_wait(tmp_path):
     charges = []
     may_end = asyncio.Event()
