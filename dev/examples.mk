@@ -51,7 +51,8 @@ $(EXAMPLES)/sends_rust: $(CRATE) bindings/rust/examples/sends.rs
 
 # Zig's version is fixed, because the language still changes.
 $(EXAMPLES)/zig/.installed: | $(BIN)/python
-	$(BIN)/python $(PIP) --upgrade --target $(@D) ziglang==0.17.1
+	rm -rf $(@D)
+	$(call install,--target $(@D) ziglang==0.17.1)
 	touch $@
 
 # 'zig build' is not used, because it first compiles its own build system for minutes.

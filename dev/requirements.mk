@@ -1,9 +1,13 @@
-# Installs what the commands need, and does so again when the project's metadata changes. The Makefile includes this file.
+# Installs what the commands need, and again when the project's metadata changes. The Makefile includes this file.
 
 DEBIAN_CRATES := /usr/share/cargo/registry
 
 # Without a cache, nothing is left outside the checkout.
 PIP := -m pip install -q --no-cache-dir --no-compile --disable-pip-version-check
+
+# $(call install,ARGUMENTS) uses uv, which needs a fifth of pip's time. It uses pip if uv is missing or fails.
+UV = mkdir -p build/uv && TMPDIR="$$PWD/build/uv" $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python
+install = [ -x $(BIN)/uv ] && $(UV) $(1) || $(BIN)/python $(PIP) $(1)
 
 # Debian splits ensurepip into python3-venv. Where that is missing, the machine's own pip fills an environment made without.
 $(BIN)/python:
@@ -19,30 +23,33 @@ $(VENV)/.installed: pyproject.toml setup.cfg | $(BIN)/python
 	$(BIN)/python $(PIP) -e '.[uvloop]'
 	@touch $@
 
-# uv needs a fifth of pip's time, but does not read pip's settings: pip serves where those name an index, or uv fails.
+# uv does not read pip's settings, so it is not installed where those name an index.
+DEV_PACKAGES := -e '.[dev,uvloop]'
 $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	@echo '== installing zmesh and the tools of its tests into $(VENV)'
-	@mkdir -p build/uv
-	@[[ $$($(BIN)/python -m pip config list) != *.index-url=* ]] && $(BIN)/python $(PIP) uv && \
-	  TMPDIR="$$PWD/build/uv" $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python -e '.[dev,uvloop]' || \
-	  $(BIN)/python $(PIP) -e '.[dev,uvloop]'
+	@[[ $$($(BIN)/python -m pip config list) == *.index-url=* ]] || $(BIN)/python $(PIP) uv || true
+	@$(call install,$(DEV_PACKAGES))
 	@touch $@ $(VENV)/.installed
 
+DOCS_PACKAGES := -e '.[docs,gateway]'
 $(VENV)/.installed-docs: $(VENV)/.installed
-	$(BIN)/python $(PIP) -e '.[docs,gateway]'
+	@echo '== installing Zensical and mkdocstrings into $(VENV)'
+	@$(call install,$(DOCS_PACKAGES))
 	@touch $@
 
 $(VENV)/.installed-mutants: $(VENV)/.installed-dev
-	$(BIN)/python $(PIP) 'cosmic-ray>=8.4' 'coverage>=7.9'
+	@echo '== installing Cosmic Ray into $(VENV)'
+	@$(call install,'cosmic-ray>=8.4' 'coverage>=7.9')
 	@touch $@
 
 $(VENV)/.installed-coverage: $(VENV)/.installed-dev
-	$(BIN)/python $(PIP) 'coverage>=7.9'
+	@$(call install,'coverage>=7.9')
 	@touch $@
 
 # The tests of examples/retrieval download its embedding model into build/models.
 $(VENV)/.installed-model: $(VENV)/.installed-dev examples/retrieval/requirements-model.txt
-	$(BIN)/python $(PIP) -r examples/retrieval/requirements.txt -r examples/retrieval/requirements-model.txt
+	@echo '== installing the dependencies of examples/retrieval into $(VENV)'
+	@$(call install,-r examples/retrieval/requirements.txt -r examples/retrieval/requirements-model.txt)
 	@touch $@
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
@@ -126,8 +133,7 @@ FRAMEWORK_PACKAGES := --target $(FRAMEWORKS) -r examples/research_team/requireme
 $(FRAMEWORKS)/.installed: examples/research_team/requirements.txt | $(BIN)/python
 	@echo '== installing pydantic-ai, LangGraph, the OpenAI Agents SDK and anthropic into $(FRAMEWORKS)'
 	@rm -rf $(FRAMEWORKS)
-	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python $(FRAMEWORK_PACKAGES) || \
-	  $(BIN)/python $(PIP) $(FRAMEWORK_PACKAGES)
+	@$(call install,$(FRAMEWORK_PACKAGES))
 	@touch $@
 
 .PHONY: frameworks
@@ -139,17 +145,15 @@ ZEROMQ_PACKAGES := --target $(ZEROMQ_PROGRAMS) locust==2.49.0 imagezmq==1.2.0
 $(ZEROMQ_PROGRAMS)/.installed: | $(BIN)/python
 	@echo '== installing Locust and imagezmq into $(ZEROMQ_PROGRAMS)'
 	@rm -rf $(ZEROMQ_PROGRAMS)
-	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python $(ZEROMQ_PACKAGES) || \
-	  $(BIN)/python $(PIP) $(ZEROMQ_PACKAGES)
+	@$(call install,$(ZEROMQ_PACKAGES))
 	@touch $@
 
 .PHONY: zeromq-programs
 zeromq-programs: $(ZEROMQ_PROGRAMS)/.installed
 
-# What the tests beyond `make test` need is downloaded side by side.
+# The requirements of the tests with the marker `system` are downloaded in parallel.
 .PHONY: test-requirements
-test-requirements: $(VENV)/.installed-dev
-	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants $(VENV)/.installed-model site
+test-requirements: $(VENV)/.installed-mutants
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer
