@@ -156,4 +156,4 @@ zeromq-programs: $(ZEROMQ_PROGRAMS)/.installed
 test-requirements: $(VENV)/.installed-mutants
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
-	$(MAKE) --no-print-directory servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer
+	$(MAKE) --no-print-directory -s servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer
