@@ -58,7 +58,7 @@ async def test_waiters_of_both_versions_take_turns(tmp_path: Path, commit, leade
             for lock in locks:
                 waits.append(asyncio.create_task(lock.acquire()))
                 await until(lambda lock=lock: lock.fencing_token, "it is in the queue")
-            with pytest.raises(zmesh.RequestTimeout, match="held by the node old"):
+            with pytest.raises(zmesh.RequestTimeout, match=r"held by the (node|process \d+ on the machine) old"):
                 await new.coordinator.lock("door", timeout_s=0).acquire()
             assert not any(wait.done() for wait in waits)
             proceed()

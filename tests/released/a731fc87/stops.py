@@ -32,7 +32,7 @@ async def restart_a_robot():
             await robot.register_agent(ROBOT, handler=obey)
             await operator.send(ROBOT, b"first", wait_for_ready=True)
             print("before the stop:", await commands.get())
-        while robot.node_id in [each.node_id for each in desk.registry.nodes()]:
+        while not desk.is_alone:  # noqa: ASYNC110 - The registry has no wait for a departure.
             await asyncio.sleep(0.05)
         try:
             await operator.send(ROBOT, b"stale")
