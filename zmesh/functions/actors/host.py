@@ -275,10 +275,10 @@ class ActorHost:
 
         Only hosts may forward calls, because this node trusts the caller's name in the message.
         """
-        if not self.agents:  # ``start`` has not registered the methods yet.
-            raise _NotOwner
         if message.message_type is BROADCAST:
             return b""
+        if not self.agents:  # ``start`` has not registered the methods yet.
+            raise _NotOwner
         try:
             forwarded = msgspec.msgpack.decode(message.payload, type=ForwardedCall)
         except msgspec.DecodeError:  # It is a deadlock probe.
