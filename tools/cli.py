@@ -64,7 +64,6 @@ from zmesh.tools.framework.options import (
     by_topic,
     listed_commands,
     load_settings,
-    local_addresses,
 )
 from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, stop_on_signals
 
@@ -304,7 +303,7 @@ async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> No
 async def _join_and_wait_for_peer(network: AgentNetwork, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
-            await network.join_network(local_addresses(network.config))
+            await network.join_network()
             await network.registry.table.wait_for_peer(timeout_s)
     except (TimeoutError, RequestTimeout):
         return False

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from zmesh.base.incidents import ROUTINE_KINDS
 from zmesh.tools.framework.console import Console, LogFormatter, Report, logging_to
 from zmesh.tools.framework.output import incident_report
 
@@ -25,7 +26,7 @@ NODE: Final = "zmesh.node"
 DEFAULT_LEVEL: Final = "warning"
 # Lines of console output may begin with one of these markers. The log omits the marker, and shows a log level instead.
 MARKERS: Final = ("+ ", "- ", "? ", "! ")
-# Incidents of these kinds are logged as errors, and all others as warnings.
+# Incidents of these kinds are logged as errors. Most others are warnings.
 ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_failed")
 
 
@@ -83,7 +84,11 @@ class NodeLog:
         # The log line already shows the source, so remove it from the reason.
         reason = incident.reason.removeprefix(f"{incident.source}: ")
         report = replace(incident_report(incident), lines=[f"{reason}{times} [{incident.kind}]"])
-        level = logging.ERROR if incident.kind in ERROR_KINDS else logging.WARNING
+        level = logging.WARNING
+        if incident.kind in ERROR_KINDS:
+            level = logging.ERROR
+        elif incident.kind in ROUTINE_KINDS:
+            level = logging.INFO
         self.event(report, level, incident.source or NODE)
 
 

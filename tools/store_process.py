@@ -39,7 +39,7 @@ from zmesh.base.model import STORE_NODE
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
-from zmesh.tools.framework.options import keystore_of, local_addresses
+from zmesh.tools.framework.options import join_beside_local_nodes, keystore_of
 from zmesh.tools.framework.terminal import cancel_and_wait
 
 if TYPE_CHECKING:
@@ -266,7 +266,7 @@ async def _serve(config: NetworkConfig) -> int:
     threading.Thread(target=_wait_for_parent, args=(lambda: loop.call_soon_threadsafe(stop.set),), daemon=True).start()
     network = zmesh.AgentNetwork(config)
     try:
-        await network.join_network(local_addresses(config), allow_other_mesh=True)
+        await join_beside_local_nodes(network)
     except NetworkError as error:
         if any(node.node_id == config.node_id for node in keystore_of(config).running()):
             return 0  # Another process of this machine has started a store node first.

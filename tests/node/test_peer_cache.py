@@ -42,6 +42,7 @@ class Case:
         self.wakeup = asyncio.Event()
         self.awaited: set[str] = set()
         self.has_met_anybody = False
+        self.expects_anybody = True
         self.peer_cache = PeerCache(
             self.node_home,
             self.registry,
@@ -51,6 +52,7 @@ class Case:
             incidents=IncidentLog(self.reports.append),
             awaited=lambda: self.awaited,
             has_met_anybody=lambda: self.has_met_anybody,
+            expects_anybody=lambda: self.expects_anybody,
             has_bootstrap=has_bootstrap,
             wakeup=self.wakeup,
         )
@@ -206,6 +208,18 @@ def test_who_finds_nobody_says_so_once_unless_it_is_said_already(tmp_path: Path,
         assert "--bootstrap tcp://HOST:PORT" in case.reports[0].reason
         assert "within 6 s" in case.reports[0].reason
         assert "1 address " in case.reports[0].reason
+
+
+@pytest.mark.parametrize(("has_met_anybody", "expects_anybody"), [(True, True), (False, False)])
+def test_a_node_that_has_met_a_peer_or_expects_none_reports_nothing(
+    case: Case, has_met_anybody: bool, expects_anybody: bool
+) -> None:
+    case.node_home.claim.remember([_address(1)])
+    case.has_met_anybody = has_met_anybody
+    case.expects_anybody = expects_anybody
+    _alone(case, 70.0)
+    assert case.dialled
+    assert case.reports == []
 
 
 def test_the_first_node_of_a_mesh_is_alone_without_a_word(case: Case) -> None:

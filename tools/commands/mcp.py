@@ -32,7 +32,6 @@ from zmesh.tools.framework.options import (
     add_flags,
     disk_command,
     load_settings,
-    local_addresses,
 )
 from zmesh.tools.framework.terminal import StopRequest, reading, stop_on_signals
 
@@ -214,8 +213,7 @@ def _config(settings: ClientSettings, name: str) -> NetworkConfig:
     if keystore.exists():
         # The machine's own name has no slash, unlike the names of the form MACHINE/NAME below it.
         machine = next((node_id for node_id in keystore.names() if "/" not in node_id), "")
-    own = config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
-    return own.with_changes(bootstrap=(*own.bootstrap, *local_addresses(own)))
+    return config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
 
 
 # -- the streams -------------------------------------------------------------------------------------------------------

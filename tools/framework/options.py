@@ -14,6 +14,7 @@ import argparse
 import os
 import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from itertools import pairwise
@@ -37,15 +38,18 @@ from zmesh.base.config import (
     parse_address,
     positive,
 )
-from zmesh.base.model import is_worker_node
 from zmesh.base.version import __version__
-from zmesh.errors import ConfigurationError, NetworkError, UsageError
+from zmesh.errors import ConfigurationError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.framework.console import Report
 
 if TYPE_CHECKING:
+    from zmesh import AgentNetwork
     from zmesh.security import Keystore
 
 T = TypeVar("T")
+
+# A program waits this long for the other nodes of its machine, as ``join_network`` does for a seed.
+LOCAL_NODES_S = 3.0
 
 
 # -- settings ----------------------------------------------------------------------------------------------------------
@@ -173,17 +177,25 @@ def keystore_of(config: NetworkConfig) -> Keystore:
     return zmesh.security.Keystore(config.home, config.mesh_name)
 
 
-def local_addresses(config: NetworkConfig) -> list[str]:
-    """Return the addresses of the nodes that are running on this machine, for use as bootstrap addresses.
+async def join_beside_local_nodes(network: AgentNetwork) -> None:
+    """Join the mesh, even if another one answers, and give the running nodes of this machine a moment to answer.
 
-    Worker processes are left out, to avoid joining through an orphaned worker whose supervisor has died.
+    Every node dials those by itself. They must not be passed as seeds, or one that has just stopped would be reported.
     """
+    config = network.config
+    has_local_nodes = _has_local_nodes(config)
+    await network.join_network(allow_other_mesh=True)
+    if has_local_nodes:
+        with suppress(RequestTimeout):
+            await network.registry.table.wait_for_peer(max(LOCAL_NODES_S, config.effective_timings.least_wait_s))
+
+
+def _has_local_nodes(config: NetworkConfig) -> bool:
     if config.mesh is None and config.join is not None:
-        # The join string in ``config.join`` names the mesh and provides the bootstrap addresses.
-        return []
+        # The join string names the mesh, and has the addresses to wait for.
+        return False
     keystore = keystore_of(config)
-    nodes = keystore.running() if keystore.exists() else []
-    return [address for node in nodes if not is_worker_node(node.node_id) for address in node.addresses]
+    return keystore.exists() and bool(keystore.running())
 
 
 # -- the parser --------------------------------------------------------------------------------------------------------

@@ -225,7 +225,8 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
     was_minority = before.has_majority is False
     is_minority = now.has_majority is False
     if is_minority and not was_minority:
-        lines.append(f"! {MINORITY}")
+        # The voters may simply be switched off. A node that uses the store warns with ``strong_store_absent``.
+        lines.append(f"- {MINORITY}")
     elif was_minority and not is_minority:
         lines.append("+ jobs, strong keys and locks are available again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)

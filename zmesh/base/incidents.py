@@ -361,6 +361,10 @@ class IncidentKind(enum.StrEnum):
     """A list of the Raft store's voters cannot be decoded."""
 
 
+# These kinds also occur while all is well, so they are logged at INFO. For example, some machine has to start first.
+ROUTINE_KINDS: Final = (IncidentKind.NOBODY_FOUND,)
+
+
 @exported_from("zmesh")
 class Incident(Struct, frozen=True, kw_only=True):
     """A fault or a refusal that an operator should know of.

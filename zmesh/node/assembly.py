@@ -868,6 +868,9 @@ class Node:
 
     def _report(self, incident: Incident) -> None:
         """Record an incident in the audit log, and report it to the user. All incidents of this node pass here."""
+        if self.is_leaving and incident.kind == IncidentKind.STRONG_STORE_ABSENT:
+            # The other voters have stopped with this node. A call that still needs the store raises an error.
+            return
         self.auditor.incident(incident)
         self._report_to_user(incident)
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import NetworkConfig, NetworkKeywords, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
-from zmesh.base.incidents import Incident
+from zmesh.base.incidents import ROUTINE_KINDS, Incident
 from zmesh.base.lazy import load, load_cached
 from zmesh.base.model import (
     AgentMessage,
@@ -1090,8 +1090,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         return self._node_on_loop
 
     def _report(self, incident: Incident) -> None:
-        logger.warning(
-            "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
+        level = logging.INFO if incident.kind in ROUTINE_KINDS else logging.WARNING
+        logger.log(
+            level, "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
         )
         # Use the clock that timestamps messages, because a simulation replaces it.
         wall_ms, _ = message_sources.get()

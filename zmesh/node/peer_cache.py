@@ -72,6 +72,7 @@ class PeerCache:
         wakeup: asyncio.Event,
         is_listed: bool = False,
         has_met_anybody: Callable[[], bool] = lambda: False,
+        expects_anybody: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the cache, which does nothing until ``start``.
 
@@ -83,6 +84,7 @@ class PeerCache:
         - ``is_listed`` means that nodes that start on this machine dial this one, so it need not look for them often.
         - ``awaited`` returns the nodes that have been found, but are not in the registry yet.
         - ``has_met_anybody`` returns whether a handshake has succeeded.
+        - ``expects_anybody`` returns False if the mesh has only this machine, and no other node is running here.
         """
         # ``home`` accesses the node's files. Its ``addresses`` come from the join string, and ``remembered()`` returns
         # those that this cache has stored.
@@ -96,6 +98,7 @@ class PeerCache:
         self._incidents = incidents
         self._connecting_nodes = awaited
         self._has_met_anybody = has_met_anybody
+        self._expects_anybody = expects_anybody
         self._has_bootstrap = has_bootstrap
         # Being alone is reported at most once.
         self._may_report_alone = not has_bootstrap
@@ -188,7 +191,9 @@ class PeerCache:
             is_report_due = self._may_report_alone and elapsed_s >= REPORT_AFTER_S
             if is_report_due and self._stored_addresses and not self._connecting_nodes():
                 self._may_report_alone = False
-                self._report_alone(elapsed_s)
+                # The loss of a peer that this node has met is reported by the membership, with its cause.
+                if not self._has_met_anybody() and self._expects_anybody():
+                    self._report_alone(elapsed_s)
 
     def _has_peers(self) -> bool:
         return not self._registry.is_alone

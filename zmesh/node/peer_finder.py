@@ -111,6 +111,7 @@ class PeerFinder:
             # Nodes that start on this machine later will dial this one, unless it is a client.
             is_listed=not self._config.client,
             has_met_anybody=lambda: self._control.statistics().introductions > 0,
+            expects_anybody=self._expects_anybody,
         )
         self._peer_cache.start()
 
@@ -140,6 +141,9 @@ class PeerFinder:
         if self._expects_remote_node():
             return 1, False
         return 0, False
+
+    def _expects_anybody(self) -> bool:
+        return bool(self._local_peers()) or self._expects_remote_node()
 
     def _expects_remote_node(self) -> bool:
         if self.seed_addresses():

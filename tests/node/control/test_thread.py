@@ -173,6 +173,22 @@ def test_a_seed_is_dialled_until_it_is_up_and_again_after_it_was_gone(mesh: Mesh
         assert len(a.incidents("seed_unanswered")) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("goodbye", [True, False])
+def test_a_former_member_that_discovery_still_lists_is_not_reported(mesh: Mesh, goodbye: bool) -> None:
+    with Node(mesh.identity("a"), timings=EAGER) as a:
+        with Node(mesh.identity("b"), port=node_port(), timings=EAGER) as b:
+            b.dial(a)
+            wait_until_all_see_all(a, b)
+            b.stop(goodbye=goodbye)
+        wait_for(lambda: a.kinds("b")[-1] in ("left", "died"), "b is gone")
+        seed_port = node_port()
+        a.dial(b)
+        a.plane.dial([("127.0.0.1", seed_port)], True)
+        wait_for(lambda: a.incidents("seed_unanswered"), "the later dial is reported")
+        assert [each.source for each in a.incidents("seed_unanswered")] == [f"tcp://127.0.0.1:{seed_port}"]
+
+
 def test_a_seed_that_has_left_is_dialled_until_it_is_back(mesh: Mesh) -> None:
     with Node(mesh.identity("a"), timings=EAGER) as a:
         with Node(mesh.identity("b")) as first:

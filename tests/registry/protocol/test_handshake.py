@@ -130,6 +130,22 @@ def test_one_address_of_a_host_name_is_enough() -> None:
     assert reported == ["elsewhere"]
 
 
+@pytest.mark.parametrize("is_lost_first", [True, False])
+def test_the_addresses_of_a_lost_member_are_dialled_but_not_reported(is_lost_first: bool) -> None:
+    machine = dialler()
+    announced = [("10.0.0.2", 7650), ("fe80::2%eth0", 7650)]
+    if is_lost_first:
+        machine.lost(0.0, "b", announced[:1])
+    for host, port in (*announced, ("10.0.0.2", 7660)):
+        machine.dial_address(0.0, host, port, persistent=True)
+    machine.group(announced)
+    if not is_lost_first:
+        machine.lost(1.0, "b", announced[:1])
+    reported = [each for each in machine.handle_timeout(DIAL_TIMEOUT_S) if isinstance(each, SeedUnanswered)]
+    assert reported == [SeedUnanswered("10.0.0.2", 7660, "no answer")]
+    assert set(opened(machine.handle_timeout(60.0))) == {"10.0.0.2", "fe80::2%eth0"}
+
+
 def test_a_persistent_seed_backs_off_and_a_passing_one_is_forgotten() -> None:
     machine = dialler()
     machine.dial_address(0.0, "seed", 7650, persistent=True)

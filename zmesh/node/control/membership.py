@@ -104,7 +104,7 @@ class MembershipListener(Protocol):
     def start_handshake(self, contact: Contact) -> None:
         """Connect to a node at all its addresses."""
 
-    def member_lost(self, node_id: str, *, has_ended: bool) -> None:
+    def member_lost(self, contact: Contact, *, has_ended: bool) -> None:
         """Handle a member that has died or left. ``has_ended`` is true if its process is known to have ended."""
 
     def suspect_path(self, node_id: str, symptom: Symptom) -> None:
@@ -444,7 +444,7 @@ class MembershipDriver:
         self._outgoing.forget_newcomer(node_id)
         self._routes.node_ended(node_id)
         self._one_way.member_gone(node_id, has_left=has_left, has_ended=change.has_ended)
-        self._listener.member_lost(node_id, has_ended=change.has_ended or has_left)
+        self._listener.member_lost(change.alive.contact, has_ended=change.has_ended or has_left)
 
     def _admit_and_route(self, kind: MemberEventKind, alive: Alive) -> None:
         """Let a new or changed member connect to this node, and find a route to it."""

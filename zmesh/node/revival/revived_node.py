@@ -68,7 +68,9 @@ async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None
         await weak.open()
         _check_files(node)
         holders = await weak.hand_over_to_all()
-        if not all(holders):
+        # If all other nodes have left meanwhile, the state simply stays on this node's disk.
+        nodes = weak.shard_map.nodes
+        if not all(holders) and any(nodes.is_permanent_holder(each.node) for each in nodes.find_candidates()):
             logger.warning("no running node has stored all state of the stopped node %s yet; retrying", revival.name)
         await in_thread(machine.save_holders, holders)
     revival.has_handed_over = True

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import Meta, Struct, field
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.records import (
     MAX_RULINGS,
     CertificateChain,
@@ -235,6 +236,8 @@ SLOW_DIAL_TIMEOUTS = 5
 # At most this many dials are open at once. The others wait, so that a flood of addresses cannot exhaust the sockets.
 MAX_DIALS = 64
 MAX_SEEDS = 256
+# This many addresses of lost members are remembered. Older ones have usually expired from discovery.
+MAX_LOST_ADDRESSES = 1024
 # Callers recognize these two reasons for a failed dial by their text.
 NO_ANSWER = "no answer"
 OWN_ADDRESS = "this node has the same address"
@@ -300,6 +303,7 @@ class Dialler:
         self._random = random
         self._targets: dict[_Key, _DialTarget] = {}
         self._target_by_dial: dict[int, _DialTarget] = {}
+        self._lost_addresses: BoundedTable[tuple[str, int], None] = BoundedTable(MAX_LOST_ADDRESSES)
         self._last_dial = 0
         self._now = float("-inf")
         self._effects: list[DialEffect] = []
@@ -437,9 +441,14 @@ class Dialler:
             self._close(target)
         return self._end()
 
-    def lost(self, now: float, node_id: str) -> list[DialEffect]:
-        """Process the loss of a node: schedule a new dial of each persistent seed at which it had answered."""
+    def lost(self, now: float, node_id: str, addresses: Sequence[tuple[str, int]] = ()) -> list[DialEffect]:
+        """Process the loss of a node: schedule a new dial of each persistent seed at which it had answered.
+
+        Discovery may list the node's ``addresses`` long after it has ended, so their silence is no longer reported.
+        """
         self._begin(now)
+        for address in addresses:
+            self._lost_addresses.put(address, None, as_newest=True)
         for target in self._targets.values():
             if target.answered_by == node_id:
                 target.answered_by = ""
@@ -541,8 +550,11 @@ class Dialler:
     def _report(self, target: _DialTarget) -> None:
         if isinstance(target.key, str):
             self._effects.append(DialFailed(target.key, target.failure_reason))
-        elif target.is_persistent and not target.is_silence_excused:
+        elif target.is_persistent and not (target.is_silence_excused or self._had_lost_member(target)):
             self._effects.append(SeedUnanswered(*target.key, target.failure_reason))
+
+    def _had_lost_member(self, seed: _DialTarget) -> bool:
+        return any(address in self._lost_addresses for address in (*seed.addresses, *seed.alternatives))
 
     def _retry_later(self, target: _DialTarget) -> None:
         target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

@@ -181,9 +181,9 @@ class HandshakeClient:
         """Stop connecting to this address."""
         self._perform(self._dialler.forget_address(self._clock(), host, port))
 
-    def lost(self, node_id: str) -> None:
+    def lost(self, contact: Contact) -> None:
         """Handle the death or departure of a member."""
-        self._perform(self._dialler.lost(self._clock(), node_id))
+        self._perform(self._dialler.lost(self._clock(), contact.node_id, addresses_of(contact)))
 
     def close(self) -> None:
         """Close all dials."""
