@@ -225,8 +225,9 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
     was_minority = before.has_majority is False
     is_minority = now.has_majority is False
     if is_minority and not was_minority:
-        # The voters may simply be switched off. A node that uses the store warns with ``strong_store_absent``.
-        lines.append(f"- {MINORITY}")
+        # Without a partition, the voters may be switched off. A node that uses the store still reports an incident.
+        marker = "!" if now.missing else "-"
+        lines.append(f"{marker} {MINORITY}")
     elif was_minority and not is_minority:
         lines.append("+ jobs, strong keys and locks are available again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
