@@ -26,5 +26,5 @@ Users hold a ``Handle``, which wraps a driver.
     handles.py       the base classes of the objects that users hold
 """
 
-# ``Pulse`` must stay importable from here, because pickles written by releases 380d5272 and 24b7f1a7 use this path.
+# ``Pulse`` must stay importable from here, because pickles written by releases 0.3 and 0.4 use this path.
 from zmesh.patterns.machine.settings import Pulse as Pulse

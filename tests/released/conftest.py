@@ -5,12 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.released.releases import VERSIONS, short_version
 from tests.released.stored_home import MESH
 from tests.support import SHIFTED_CLOCK
 from zmesh.security import Keystore
 from zmesh.transport import connections  # imported now, or it would keep the patched clock for later tests
 
 DAY_S = 86_400
+
+
+def pytest_make_parametrize_id(val, argname):
+    """Name the cases of a released commit by its version."""
+    return short_version(val) if argname == "commit" and val in VERSIONS else None
 
 
 @pytest.fixture

@@ -19,3 +19,8 @@ COMMITS_WITH_JOBS = list(VERSIONS)[2:]
 COMMITS_WITH_CLIENTS = list(VERSIONS)[3:]
 COMMITS_WITH_ACTORS = list(VERSIONS)[4:]
 LATEST = list(VERSIONS)[-1]
+
+
+def short_version(commit: str) -> str:
+    """The version by which tests name a release, such as "0.9"."""
+    return VERSIONS[commit].removesuffix(".0")

@@ -1,4 +1,4 @@
-"""Format 11, as 946fe9f2 wrote it: former writers, causal CRDTs, the ages of leases, and a container's messages.
+"""Format 11, as 0.8 wrote it: former writers, causal CRDTs, the ages of leases, and a container's messages.
 
 The archive has the home ``plain`` of the machine ``vault``, and its backup. The node ``vault/stale`` has a copy of the
 shards from before the last two writers and a removal. ``vault/till`` has missed the acknowledgement of a handled
@@ -105,11 +105,11 @@ async def check_home(home):
         assert await state.strong("young", int).get() == 1
 
 
-def test_the_home_of_946fe9f2_opens_whole(unpack):
+def test_the_home_of_0_8_opens_whole(unpack):
     run(check_home(unpack("946fe9f2/homes.tar.gz", NEXT_DAY) / "plain"))
 
 
-def test_the_backup_of_946fe9f2_restores_whole(unpack):
+def test_the_backup_of_0_8_restores_whole(unpack):
     folder = unpack("946fe9f2/homes.tar.gz", NEXT_DAY)
     printed_by(folder / "restored", f"restore {folder}/plain.backup")
     run(check_home(folder / "restored"))

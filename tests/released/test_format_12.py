@@ -1,4 +1,4 @@
-"""Format 12, as 2e01442d wrote it: a lost ``CAUSAL`` write, and the messages, bookmarks and dead letters of containers.
+"""Format 12, as 0.9 wrote it: a lost ``CAUSAL`` write, and the messages, bookmarks and dead letters of containers.
 
 The archive has the home ``plain`` of the machine ``vault``, and its backup. The value of ``report`` depends on a write
 to ``status`` that was lost with its container. The node ``vault/till`` sent ten messages to each of two containers, and
@@ -72,11 +72,11 @@ async def check_home(home):
             await check_failed_event(vault, successor)
 
 
-def test_the_home_of_2e01442d_opens_whole(unpack):
+def test_the_home_of_0_9_opens_whole(unpack):
     run(check_home(unpack("2e01442d/homes.tar.gz", NEXT_DAY) / "plain"))
 
 
-def test_the_backup_of_2e01442d_restores_whole(unpack):
+def test_the_backup_of_0_9_restores_whole(unpack):
     folder = unpack("2e01442d/homes.tar.gz", NEXT_DAY)
     printed_by(folder / "restored", f"restore {folder}/plain.backup")
     run(check_home(folder / "restored"))

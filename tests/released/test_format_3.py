@@ -1,4 +1,4 @@
-"""Format 3, as 24b7f1a7 wrote it: jobs in every state, the inventory, policies, durable messages and backups.
+"""Format 3, as 0.4 wrote it: jobs in every state, the inventory, policies, durable messages and backups.
 
 The archive has the homes ``plain`` and ``encrypted``, and a backup of each. Every home has the jobs of two functions:
 the node that ran ``handed_over`` shut down gracefully, and the one that ran ``killed`` was backed up while it worked.
@@ -235,7 +235,7 @@ async def check_home(home, is_restored):
         pytest.param("encrypted", NEXT_DAY, marks=pytest.mark.slow),
     ],
 )
-def test_the_homes_of_24b7f1a7_open_whole(unpack, name, days):
+def test_the_homes_of_0_4_open_whole(unpack, name, days):
     home = unpack("24b7f1a7/homes.tar.gz", days) / name
     asyncio.run(check_home(home, is_restored=False))
     printed_by(home, "audit verify --offline")
@@ -243,7 +243,7 @@ def test_the_homes_of_24b7f1a7_open_whole(unpack, name, days):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "encrypted"])
-def test_the_backups_of_24b7f1a7_restore_whole(unpack, name):
+def test_the_backups_of_0_4_restore_whole(unpack, name):
     folder = unpack("24b7f1a7/homes.tar.gz", NEXT_DAY)
     home = folder / "restored"
     key = f"--key {folder}/encrypted/kept/storage.key" if name == "encrypted" else ""

@@ -1,4 +1,4 @@
-"""Formats 4 and 5, as 991073b9 wrote them: job histories, schedules, limits, and the machine's name and replica.
+"""Formats 4 and 5, as 0.5 wrote them: job histories, schedules, limits, and the machine's name and replica.
 
 The archive has the home of a node that was killed, and a backup from just before that. When it was written, the steps
 waited, raced and failed. Here they all succeed at once, so only the recorded history leads to the expected results.
@@ -199,14 +199,14 @@ def recorded_exception(monkeypatch):
 
 
 @pytest.mark.parametrize("days", [NEXT_DAY, pytest.param(MUCH_LATER, marks=pytest.mark.slow)])
-def test_the_home_of_991073b9_opens_whole(unpack, days):
+def test_the_home_of_0_5_opens_whole(unpack, days):
     home = unpack("991073b9/homes.tar.gz", days) / "home"
     asyncio.run(check_home(home, has_open_invitation=days == NEXT_DAY))
     printed_by(home, "audit verify --offline")
 
 
 @pytest.mark.slow
-def test_the_backup_of_991073b9_restores_whole(unpack):
+def test_the_backup_of_0_5_restores_whole(unpack):
     folder = unpack("991073b9/homes.tar.gz", NEXT_DAY)
     home = folder / "restored"
     printed_by(home, f"restore {folder}/home.backup")

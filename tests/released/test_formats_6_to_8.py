@@ -1,4 +1,4 @@
-"""Formats 6 to 8, as 5c7896a0 wrote them: job histories and output, large values, actors, typed keys and events.
+"""Formats 6 to 8, as 0.6 wrote them: job histories and output, large values, actors, typed keys and events.
 
 The archive has the homes ``plain``, whose nodes were killed, and ``encrypted``, and a backup of ``plain``. The module
 ``5c7896a0/store8.py`` is the program that these nodes served.
@@ -216,19 +216,19 @@ def check_home(home, size, days):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(("name", "days"), [("plain", NEXT_DAY), ("encrypted", MUCH_LATER)])
-def test_the_homes_of_5c7896a0_open_whole(unpack, name, days):
+def test_the_homes_of_0_6_open_whole(unpack, name, days):
     check_home(unpack("5c7896a0/homes.tar.gz", days) / name, LARGE_BYTES[name], days)
 
 
 @pytest.mark.slow
-def test_the_backup_of_5c7896a0_restores_whole(unpack):
+def test_the_backup_of_0_6_restores_whole(unpack):
     folder = unpack("5c7896a0/homes.tar.gz", NEXT_DAY)
     printed_by(folder / "restored", f"restore {folder}/plain.backup")
     check_home(folder / "restored", LARGE_BYTES["plain"], NEXT_DAY)
 
 
 @pytest.mark.slow
-def test_a_loop_over_a_set_resumes_with_the_hash_seed_of_5c7896a0(unpack, monkeypatch):
+def test_a_loop_over_a_set_resumes_with_the_hash_seed_of_0_6(unpack, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     home = unpack("5c7896a0/homes.tar.gz", NEXT_DAY) / "encrypted"
     with start_node(home, "--name", "vault", "--agent", str(PROGRAM), more=SETTINGS) as node:

@@ -1,4 +1,4 @@
-"""Formats 9 and 10, as fa555892 wrote them: job histories, durable groups, retained values, policy terms and tokens.
+"""Formats 9 and 10, as 0.7 wrote them: job histories, durable groups, retained values, policy terms and tokens.
 
 The archive has the meshes ``plain``, whose nodes were killed, and ``encrypted``. Each has the homes of the machines
 ``vault`` and ``annex``, and a backup of ``vault``. ``annex`` has signed a policy and created a durable group that
@@ -133,12 +133,12 @@ def check_homes(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "encrypted"])
-def test_the_homes_of_fa555892_open_whole(unpack, name):
+def test_the_homes_of_0_7_open_whole(unpack, name):
     check_homes(unpack("fa555892/homes.tar.gz", NEXT_DAY) / name)
 
 
 @pytest.mark.slow
-def test_the_backup_of_fa555892_restores_whole(unpack):
+def test_the_backup_of_0_7_restores_whole(unpack):
     folder = unpack("fa555892/homes.tar.gz", NEXT_DAY)
     shutil.rmtree(folder / "plain/vault")
     printed_by(folder / "plain/vault", f"restore {folder}/plain.backup")

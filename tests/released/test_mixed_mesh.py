@@ -41,7 +41,7 @@ async def test_a_released_node_works_in_todays_mesh(tmp_path: Path, commit, ephe
             assert imported.decode().startswith(str(source))
             assert await new.use() == expected_from("old")
             candidates = node_of(new.network).state_host.weak.shard_map.nodes.find_candidates()
-            # 24b7f1a7 does not know ephemeral machines, and so stores shards on them.
+            # 0.4 does not know ephemeral machines, and so stores shards on them.
             holders = ["new"] if ephemeral and commit != "24b7f1a7" else ["new", "old"]
             assert [each.node for each in candidates] == holders, "both versions must place shards alike"
             assert json.loads(await asyncio.to_thread(old.stdout.readline)) == expected_from("new")

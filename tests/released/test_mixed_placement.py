@@ -1,4 +1,4 @@
-"""QUORUM keys move from the nodes of 991073b9 to one node per machine, during a rolling upgrade."""
+"""QUORUM keys move from the nodes of 0.5 to one node per machine, during a rolling upgrade."""
 
 import asyncio
 import json

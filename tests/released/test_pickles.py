@@ -19,7 +19,7 @@ import pytest
 import zmesh
 import zmesh.security
 from tests.released.pickles import contents
-from tests.released.releases import RELEASES
+from tests.released.releases import RELEASES, short_version
 from tests.released.surface import PUBLIC, public_names
 
 pytestmark = pytest.mark.computes
@@ -47,7 +47,7 @@ def lost(was, now, what: str) -> list[str]:
     return [] if was == now else [f"{what} was {was!r}, and is {now!r}"]
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: short_version(path.name))
 def test_every_public_class_and_function_is_found(release):
     references = pickled_by(release)["references"]
     assert len(references) > 200
@@ -56,7 +56,7 @@ def test_every_public_class_and_function_is_found(release):
         assert loaded(data) is getattr(importlib.import_module(module), name), path
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: short_version(path.name))
 def test_values_and_errors_have_their_contents(release):
     values, problems = pickled_by(release)["values"], []
     assert len(values) > 50

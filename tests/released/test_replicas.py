@@ -1,4 +1,4 @@
-"""The Raft replicas in the homes of 24b7f1a7, and its nodes beside a replica that another node has taken over."""
+"""The Raft replicas in the homes of 0.4, and its nodes beside a replica that another node has taken over."""
 
 import asyncio
 import sys
@@ -66,7 +66,7 @@ async def test_one_node_opens_a_home_that_had_three_voters(tmp_path: Path):
 
 
 @in_loop
-async def test_a_node_of_24b7f1a7_uses_a_replica_that_was_taken_over(tmp_path: Path):
+async def test_a_node_of_0_4_uses_a_replica_that_was_taken_over(tmp_path: Path):
     source = source_of("24b7f1a7", tmp_path)
     async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
         owner = await mesh.node("desk")

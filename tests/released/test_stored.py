@@ -151,14 +151,14 @@ def printed_by(home: Path, command: str) -> str:
 
 
 @pytest.mark.parametrize("days", [NEXT_DAY, MUCH_LATER])
-def test_the_vault_of_3bc55f2_opens_whole(unpack, days):
+def test_the_vault_of_0_1_opens_whole(unpack, days):
     home = unpack("3bc55f2/homes.tar.gz", days) / "home"
     assert asyncio.run(found_by(home, values_and_messages)) == VALUES_AND_MESSAGES
 
 
 @pytest.mark.parametrize("days", [NEXT_DAY, pytest.param(MUCH_LATER, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", ["plain", "encrypted"])
-def test_the_vaults_of_380d5272_open_whole(unpack, name, days):
+def test_the_vaults_of_0_3_open_whole(unpack, name, days):
     home = unpack("380d5272/homes.tar.gz", days) / name
     assert bool(found_on_disk(home, b"deposit 0")) == (name == "plain")
     assert "sold" in printed_by(home, "revoked")

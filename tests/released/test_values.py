@@ -1,4 +1,4 @@
-"""The release 24b7f1a7 reads the values that today's nodes send, and the other way round."""
+"""The release 0.4 reads the values that today's nodes send, and the other way round."""
 
 import datetime
 import subprocess
@@ -27,7 +27,7 @@ sys.stdout.buffer.write(signature.pack_arguments((), signature.read_arguments(sy
 """
 
 
-def test_24b7f1a7_reads_offsets_and_class_names_as_it_read_values_without_them(tmp_path):
+def test_0_4_reads_offsets_and_class_names_as_it_read_values_without_them(tmp_path):
     names = {"__name__": __name__}
     exec(DEFINITIONS, names)  # noqa: S102  # both programs need them
     signature = Signature(names["book"])

@@ -42,7 +42,7 @@ def log_at_info_level(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="zmesh")
 
 
-@pytest.fixture(params=["3bc55f2", "3503b9f"])
+@pytest.fixture(params=["3bc55f2", "3503b9f"], ids=["0.1", "0.2"])
 def earlier_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The source of a version that was released before there were rulings of the authority."""
     return source_of(request.param, tmp_path)
