@@ -573,7 +573,7 @@ class AgentManager:
         link.end_record_group()
         number = await self._append_within_ttl(route, payload, label)
         link.end_record_group()
-        link.waiting_for_ready.add(number)
+        link.waiting_for_ready[number] = None
         return number
 
     async def _append_within_ttl(self, route: Route, payload: bytes, label: Label | None) -> int:

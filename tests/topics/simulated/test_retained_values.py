@@ -386,6 +386,8 @@ async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
         with mesh.simulation.partition("b"):
             await asyncio.sleep(8)
             for level in range(3):
+                # The first value is written at once, and the others must wait for their turn.
+                await asyncio.sleep(0.02)
                 await script.topic("level").publish(level, retain=True)
             await script.leave_network()
         (event,) = await received(events, 12)

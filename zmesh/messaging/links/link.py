@@ -235,7 +235,7 @@ class Link(FrameOutbox):
         # These unsent messages outlive the link, and their receipts follow them (see ``held_messages.py``).
         self.moved: dict[int, DeliveryProgress] = {}
         # These messages were sent with ``wait_for_ready`` while there was no connection.
-        self.waiting_for_ready: set[int] = set()
+        self.waiting_for_ready: dict[int, None] = {}
         self._agents_version = 0  # This session has named the node's agents up to this version.
         # ``release`` notes both sessions' positions here. While neither moves, an idle connection is closed early.
         self._next_record_at_release = NO_RECORD
@@ -1001,7 +1001,7 @@ class Link(FrameOutbox):
             if isinstance(effect, Resend):
                 self._resume(effect.frames)
         self.connection.mark_connected()
-        self.waiting_for_ready = {number for number in self.waiting_for_ready if number >= self.sent_below}
+        self.waiting_for_ready = {number: None for number in self.waiting_for_ready if number >= self.sent_below}
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare()
