@@ -39,6 +39,16 @@ class VoterMemory(NamedTuple):
     save: Callable[[Sequence[str]], Awaitable[None]]
 
 
+class NodeFiles(Protocol):
+    """What the directories of a home say about its nodes. The methods block, and may raise ``KeystoreError``."""
+
+    def identity_of(self, name: str) -> Identity | None:
+        """Read a node's keys, if this home has them."""
+
+    def has_released_name(self, name: str) -> bool:
+        """Whether a node's last program has ended normally: it neither runs nor has crashed."""
+
+
 class StateHome(Protocol):
     """The parts of a node's home directory that shared state uses."""
 
@@ -49,6 +59,10 @@ class StateHome(Protocol):
     @property
     def state(self) -> StateStorage | None:
         """The storage of the shared state; None if it is not stored."""
+
+    @property
+    def machine(self) -> NodeFiles | None:
+        """The directories of the home's nodes; None if it keeps none."""
 
     @property
     def is_revived(self) -> bool:

@@ -219,7 +219,7 @@ async def test_if_all_voters_are_gone_the_error_names_them_at_once(home: Path, m
         client = await mesh.node("client", client=True)
         await client.state.strong("plan").put(b"1")
         await a.leave_network()
-        stranger = await mesh.node("stranger")  # it has never met a voter
+        stranger = await mesh.node("stranger", voter=False)  # It has never met a voter, and takes no replica over.
         async with asyncio.timeout(PATIENCE_S):
             for node in (client, stranger):
                 with pytest.raises(zmesh.MinorityPartition, match="restart a"):

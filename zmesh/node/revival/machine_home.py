@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable
+from collections.abc import Collection, Container, Hashable
 from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol
 
@@ -58,11 +58,11 @@ class MachineHome(Protocol):
     def is_only_node(self) -> bool:
         """Whether no other node of this home directory runs, apart from revived ones. Blocks."""
 
-    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+    def scan(self, skipped: Container[str], *, whole_home: bool, also: Collection[str] = ()) -> list[NodeDirectory]:
         """Describe the siblings that have data, except the ``skipped`` ones. Blocks.
 
         A home can have further certified names, such as "planner" beside "reporter", which the mesh treats as separate
-        machines. ``whole_home`` includes those that are not revoked.
+        machines. ``whole_home`` includes those that are not revoked, and ``also`` names some of them.
         """
 
     def is_named_by_user(self, name: str) -> bool:
@@ -79,6 +79,9 @@ class MachineHome(Protocol):
 
     def identity_of(self, name: str) -> Identity | None:
         """Read a sibling's keys, if it has any. Blocks."""
+
+    def has_released_name(self, name: str) -> bool:
+        """Whether a node's last program has ended normally: it neither runs nor has crashed. Blocks."""
 
     def without_revival(self, name: str) -> AbstractContextManager[object]:
         """End any revival of a node, and prevent another one while the caller uses its files. Blocks."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Container, Coroutine, Hashable
+from collections.abc import Callable, Collection, Container, Coroutine, Hashable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -71,8 +71,9 @@ class KeystoreMachine:
         with self._nodes.guard():
             return all(self._nodes.use_of(name) is not NameUse.RUNNING for name in others)
 
-    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+    def scan(self, skipped: Container[str], *, whole_home: bool, also: Collection[str] = ()) -> list[NodeDirectory]:
         names = self._nodes.names(machine=None if whole_home else machine_of(self._own))
+        names += sorted(set(also).difference(names))
         directories = (self._describe(name) for name in names if name != self._own and name not in skipped)
         return [directory for directory in directories if directory is not None]
 
@@ -128,6 +129,9 @@ class KeystoreMachine:
             signing_seed=stored.keys.signing_seed,
             certificate=stored.certificate,
         )
+
+    def has_released_name(self, name: str) -> bool:
+        return self._nodes.announcement(name) is None
 
     def without_revival(self, name: str) -> AbstractContextManager[object]:
         return self._nodes.borrowed(name, recalls=True)

@@ -112,7 +112,7 @@ class Reviver:
         self.is_reserved: Callable[[str], bool] = lambda _name: False
         if not config.client:
             durable.machine = self._siblings
-        weak.replicator.on_placement.append(self._siblings.check_soon)
+        weak.replicator.on_placement.append(self._mesh_changed)
         registry.table.on_change.append(self._member_changed)
         self._hold_reads()
 
@@ -135,9 +135,20 @@ class Reviver:
         with suppress(ValueError):
             self._table.on_change.remove(self._member_changed)
 
+    def _mesh_changed(self) -> None:
+        self._siblings.check_soon()
+        self._update_other_names()
+
+    def _update_other_names(self) -> None:
+        """Read the directories of other machine names only while a shard needs them, because a home can have many."""
+        needed = set() if self._config.client else self._weak.shard_map.needed_other_names()
+        if needed != self._siblings.needed_other_names:
+            self._siblings.needed_other_names = needed
+            self._scan_soon()
+
     def _member_changed(self, name: str) -> None:
+        self._mesh_changed()
         siblings = self._siblings
-        siblings.check_soon()
         node = self._table.nodes.get(name)
         if node is None or node.is_self or node.record.client or not siblings.is_on_machine(name):
             return
@@ -167,6 +178,7 @@ class Reviver:
             if self._own_record.current.has_unshared_writes:
                 self._checks.spawn(self._share_own_writes())
             while not self._is_finished():
+                self._update_other_names()
                 self._siblings.changed.clear()
                 while self._clock() >= self._scan_at:
                     self._scan_at = inf
@@ -189,10 +201,15 @@ class Reviver:
         now = self._clock()
         if self._recovery_ends_at < inf:
             return now + RECOVERY_POLL_S
-        if self._runs:
+        if self._runs or self._is_needed_name_locked():
             return now + REVIVAL_POLL_S
         intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
         return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
+
+    def _is_needed_name_locked(self) -> bool:
+        """Whether a needed node has left the mesh, but is still closing its files."""
+        needed = filter(None, map(self._siblings.absent.get, self._siblings.needed_other_names))
+        return any(sibling.directory.use is not NameUse.FREE for sibling in needed)
 
     # -- which nodes are needed ----------------------------------------------------------------------------------------
 
@@ -244,8 +261,10 @@ class Reviver:
         return self._durable.can_progress(name, summary)
 
     def _is_needed_for_majority(self, sibling: Sibling) -> bool:
-        is_responsible = sibling.is_on_machine and not self._config.client
-        return is_responsible and self._weak.shard_map.is_needed_for_majority(sibling.directory.name)
+        name = sibling.directory.name
+        if not sibling.is_on_machine:
+            return name in self._siblings.needed_other_names
+        return not self._config.client and self._weak.shard_map.is_needed_for_majority(name)
 
     def _has_awaited_write(self, sibling: Sibling) -> bool:
         return sibling.directory.name in self._runtime.incidents.sources(IncidentKind.CAUSAL_WRITE_MISSING)

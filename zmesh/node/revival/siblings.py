@@ -78,6 +78,8 @@ class Siblings:
         # The siblings that the registry lists as running programs. Their directories are not read.
         self.running: set[str] = set()
         self.includes_whole_home = False
+        # These nodes of the home have another machine name, and a shard has no majority without them.
+        self.needed_other_names: set[str] = set()
         # This event asks the reviver to check its siblings again.
         self.changed = asyncio.Event()
 
@@ -128,7 +130,12 @@ class Siblings:
         async with self._scanning:
             # Other parts of the node report a home directory that cannot be read at all.
             with suppress(KeystoreError):
-                found = await in_thread(self._machine.scan, set(self.running), whole_home=self.includes_whole_home)
+                found = await in_thread(
+                    self._machine.scan,
+                    set(self.running),
+                    whole_home=self.includes_whole_home,
+                    also=self.needed_other_names,
+                )
                 self.absent = {directory.name: await self._update(directory) for directory in found}
 
     async def _update(self, directory: NodeDirectory) -> Sibling:

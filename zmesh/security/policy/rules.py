@@ -443,6 +443,16 @@ class Policy:
         return rights
 
 
+def have_equal_rights(policy: Policy, one: Actor, other: Actor) -> bool:
+    """Whether each of two actors may do all that the other may, even if different parties grant that."""
+    return _may_do_all_of(policy, one, other) and _may_do_all_of(policy, other, one)
+
+
+def _may_do_all_of(policy: Policy, actor: Actor, model: Actor) -> bool:
+    grants = (grant for act in Act for grant in policy.grants_of(model, act))
+    return all(policy.find(actor, grant.act, grant.target) is not None for grant in grants)
+
+
 def _remember(memory: dict, key: object, value: object) -> None:  # type: ignore[type-arg]  # caches differ in type
     if len(memory) >= MAX_REMEMBERED:
         memory.clear()

@@ -25,7 +25,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.storage import VoterMemory
-from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.placement import PlacementCache, StandIns
 from zmesh.state.strong.voters import SHORTLIST_SIZE
 
 # A voter must be gone for this long before requests fail because of it.
@@ -106,6 +106,7 @@ class QuorumMonitor:
         own: str,
         registry: Registry,
         placement: PlacementCache,
+        stand_ins: StandIns,
         peers: InitialSync,
         clock: Callable[[], float],
         memory: VoterMemory,
@@ -124,6 +125,7 @@ class QuorumMonitor:
         # ``placement.current`` says what runs where. Its ``up`` has the records of all live nodes, and ``nodes`` those
         # that are not clients. ``hosts`` maps each running member to its hosts: one, or two while the member moves.
         self._placement = placement
+        self._stand_ins = stand_ins
         # A new node gets to know the mesh in three stages. ``are_met``: it has met the nodes that it expected, or has
         # waited long enough. ``is_complete``: the nodes that those have named are in the registry too, or the time is
         # up. ``has_all_records``: no node at all is still awaited.
@@ -343,13 +345,22 @@ class QuorumMonitor:
     @property
     def is_starting(self) -> bool:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
-        return any(map(self._placement.current.has_possible_host, self.voters_or_members))
+        return any(map(self._has_possible_host, self.voters_or_members))
+
+    def _has_possible_host(self, member: str) -> bool:
+        return self._placement.current.has_possible_host(member) or self._stand_ins.includes_this_node(member)
+
+    @property
+    def is_majority_running(self) -> bool:
+        """Whether most voters have a host now. Unlike ``has_majority``, this gives a missing voter no time."""
+        voters = self.voters_or_members
+        return sum(name in self._placement.current.hosts for name in voters) > len(voters) // 2
 
     def _needed_unopened_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
         voters = self.voters_or_members
-        unopened = [name for name in voters if name not in placement.hosts and placement.has_possible_host(name)]
+        unopened = [name for name in voters if name not in placement.hosts and self._has_possible_host(name)]
         if not unopened:
             return []
         running = len(set(voters).intersection(self.members_up()))
@@ -436,11 +447,7 @@ class QuorumMonitor:
         return node_id in placement.hosts or node_id in placement.up
 
     def _is_up_or_starting(self, node_id: str) -> bool:
-        return (
-            self.is_up(node_id)
-            or self._initial_sync.is_connecting(node_id)
-            or self._placement.current.has_possible_host(node_id)
-        )
+        return self.is_up(node_id) or self._initial_sync.is_connecting(node_id) or self._has_possible_host(node_id)
 
     def _is_up_starting_or_just_gone(self, node_id: str) -> bool:
         """Whether a member is up, is starting, or has been gone for at most ``GONE_S``."""

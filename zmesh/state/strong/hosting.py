@@ -35,7 +35,7 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_take_over
+from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, StandIns, may_take_over
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.server import StrongServer
@@ -101,9 +101,12 @@ class _HomeScan:
 class HostingRules:
     """Answers which nodes of this home directory may run a replica, and which of them should. It changes nothing."""
 
-    def __init__(self, own: str, home: _HomeScan, placement: PlacementCache, access: AccessControl) -> None:
+    def __init__(
+        self, own: str, home: _HomeScan, placement: PlacementCache, stand_ins: StandIns, access: AccessControl
+    ) -> None:
         self._own = own
         self._home = home
+        self._stand_ins = stand_ins
         self._placement = placement
         self._access = access
 
@@ -119,17 +122,29 @@ class HostingRules:
         # machine name.
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
+    def may_start(self, record: NodeRecord, name: str) -> bool:
+        """Whether a node may start the replica ``name``, as an ordinary host or as a stand-in."""
+        return self.may_host(record, name) or self._stand_ins.may_start(record, name)
+
+    def may_keep(self, record: NodeRecord, name: str) -> bool:
+        return self.may_host(record, name) or self._stand_ins.may_keep(record, name)
+
     def other_hosts(self, name: str) -> list[NodeRecord]:
         """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
+        return [record for record in self._siblings() if self.may_host(record, name)]
+
+    def _siblings(self) -> list[NodeRecord]:
         nodes = self._placement.current.nodes
-        others = [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
-        return [record for record in others if self.may_host(record, name)]
+        return [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
 
     def better_hosts(self, own: NodeRecord, name: str) -> list[str]:
         """Return the nodes that should run the replica rather than this one. A lower rank is better."""
         placement = self._placement.current
         rank = placement.rank(own, name)
-        return [record.node_id for record in self.other_hosts(name) if placement.rank(record, name) < rank]
+        # Only a stand-in yields to another stand-in.
+        is_rival = self.may_host if self.may_host(own, name) else self.may_start
+        rivals = [record for record in self._siblings() if is_rival(record, name)]
+        return [record.node_id for record in rivals if placement.rank(record, name) < rank]
 
     def has_replacement_host(self, name: str) -> bool:
         """Whether another node could take over the replica ``name``.
@@ -142,14 +157,12 @@ class HostingRules:
     @property
     def has_siblings(self) -> bool:
         """Whether another live node uses the same zmesh home directory as this node."""
-        return any(
-            node_id != self._own and node_id in self._placement.current.nodes for node_id in self._home.storage_by_node
-        )
+        return bool(self._siblings())
 
     def is_stored(self, name: str) -> bool:
         """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
         own = self._placement.current.nodes.get(self._own)
-        return own is not None and name in self._home.replicas and self.may_host(own, name)
+        return own is not None and name in self._home.replicas and self.may_start(own, name)
 
 
 class _AwaitedReplicas:
@@ -228,6 +241,7 @@ class ReplicaHost:
         settings: ReplicaSettings,
         channel: Channel,
         placement: PlacementCache,
+        stand_ins: StandIns,
         clock: Callable[[], float],
         incidents: IncidentLog,
         access: AccessControl,
@@ -240,6 +254,7 @@ class ReplicaHost:
 
         Args:
             placement: Knows which nodes are up, and which of them runs each replica.
+            stand_ins: Knows which nodes may run the replicas of the home's other machine names.
             quorum_monitor: Knows which members are up.
             has_met_peers: Returns whether this node has met the other nodes since its start.
             changed: Is called when a replica has started or stopped.
@@ -269,7 +284,7 @@ class ReplicaHost:
         self._previous_hosts: Mapping[str, tuple[str, ...]] = {}
 
         self._home = _HomeScan()
-        self.rules = HostingRules(self._own, self._home, placement, access)
+        self.rules = HostingRules(self._own, self._home, placement, stand_ins, access)
         self._awaited = _AwaitedReplicas(placement, quorum_monitor, incidents)
 
         # The keys are (replica name, target node id).
@@ -371,7 +386,9 @@ class ReplicaHost:
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
 
-        unhosted = [name for name in self._home.replicas if self._is_unhosted(name) and self.rules.may_host(own, name)]
+        needs_stand_in = now - self._leaderless_since >= LEADERLESS_S or not self._quorum_monitor.is_majority_running
+        may_start = self.rules.may_start if needs_stand_in else self.rules.may_host
+        unhosted = [name for name in self._home.replicas if self._is_unhosted(name) and may_start(own, name)]
         self._resume_by_precedence(now, own, self._replicas_to_start(now, unhosted))
         self._awaited.report_locks(now)
 
@@ -479,7 +496,7 @@ class ReplicaHost:
         is_founder_up = name in placement.nodes
         if storage is None or is_founder_up:
             return None
-        if not self.rules.may_host(placement.nodes[self._own], name):
+        if not self.rules.may_start(placement.nodes[self._own], name):
             return None
         # The marker records that this machine has created a group, even if the replica's files are gone.
         was_founded = storage.exists() or storage.read_founder_marker()
@@ -521,7 +538,7 @@ class ReplicaHost:
         # A new policy can forbid this machine to store state. The machine's replica must still keep running, because
         # the Raft group may need its vote and its log to move the store to other machines.
         must_keep = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
-        return is_surplus or (not must_keep and not self.rules.may_host(own, name))
+        return is_surplus or (not must_keep and not self.rules.may_keep(own, name))
 
     def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
         """Start handing a replica over to the node ``host``. Repeated attempts use exponential backoff."""

@@ -15,10 +15,11 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from msgspec.structs import replace
 
 from zmesh.base.model import NodeStatus, is_store_node
-from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
+from zmesh.base.records import AuthorityPart, NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import AccessControl, machine_of
+from zmesh.state.home_names import HomeNames
 from zmesh.state.protocol.recovery import is_recovered, supersedes
 from zmesh.state.strong.voters import VoterRecords
 
@@ -256,6 +257,37 @@ class PlacementCache:
         self.version += 1
 
 
+class StandIns:
+    """Which nodes of this home may run the replica of an ended program with another machine name (``HomeNames``).
+
+    These nodes are the last resort: they start a replica only if the store is unavailable without it. A voter that
+    shuts down does not count on them, and so gives up its vote as a separate machine does.
+    """
+
+    def __init__(self, own: str, placement: PlacementCache, home_names: HomeNames, access: AccessControl) -> None:
+        self._own = own
+        self._placement = placement
+        self._home_names = home_names
+        self._access = access
+
+    def includes_this_node(self, member: str) -> bool:
+        own = self._placement.current.nodes.get(self._own)
+        return own is not None and self.may_start(own, member)
+
+    def may_start(self, record: NodeRecord, member: str) -> bool:
+        return self._home_names.may_stand_in(record.node_id, member) and self._is_eligible(record)
+
+    def may_keep(self, record: NodeRecord, member: str) -> bool:
+        """Like ``may_start``, but the owner may have returned. It gets the replica back once it responds."""
+        placement = self._placement.current
+        if member in placement.nodes and not placement.supports_hosting(member):
+            return False
+        return self._home_names.are_equals(record.node_id, member) and self._is_eligible(record)
+
+    def _is_eligible(self, record: NodeRecord) -> bool:
+        return may_take_over(record, record.node_id) and self._access.may_replicate_state(record.node_id)
+
+
 def _set_or_delete(records: dict[str, NodeRecord], node_id: str, record: NodeRecord | None) -> None:
     if record is None:
         records.pop(node_id, None)
@@ -288,8 +320,10 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     if machine_of(record.node_id) == machine_of(member):
         return True
     # The replica belongs to another machine name. The node could still run it, if both names use the same directory on
-    # disk. Allow that only while no access policy is enforced, and never for an ephemeral machine.
-    return access.enforced is None and not is_ephemeral(record.certificate)
+    # disk. Under a policy, only the names of the root CA's machine do that, and the node must have the right to store
+    # the log anyway.
+    may_share_directory = access.enforced is None or record.authority is AuthorityPart.FOUNDING
+    return may_share_directory and may_hold_store(record, access)
 
 
 def _with_highest_voter_count(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
@@ -302,7 +336,7 @@ def may_take_over(record: NodeRecord, member: str) -> bool:
     """Whether the node of ``record`` is eligible to run the Raft replica ``member``.
 
     This assumes that the node can access the replica's files. A program that sets its own ``node_id`` (``NAMED``) is
-    eligible only for replicas with the same machine name.
+    eligible only for replicas with the same machine name, apart from what ``StandIns`` allows.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False

@@ -18,6 +18,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
+from zmesh.state.home_names import HomeNames
 from zmesh.state.protocol.placement import (
     MAX_NODES,
     MachineIds,
@@ -41,10 +42,11 @@ class StorageNodes:
     query then scans the members once, and raises ``version`` if the eligible nodes really differ.
     """
 
-    def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
+    def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck, home_names: HomeNames) -> None:
         self._own = own
         self._registry = registry
         self._access_check = access_check
+        self._home_names = home_names
         # ``ShardMap`` sets this when it gets its first epoch.
         self.is_epoch_known = False
 
@@ -80,10 +82,10 @@ class StorageNodes:
         return any(table.nodes[name].record.revives_siblings for name in siblings)
 
     def is_revivable(self, node_id: str) -> bool:
-        """Whether a node's program has stopped, and a node of its machine can run it."""
+        """Whether a node's program has stopped, and a node of its home can run it."""
         table = self._registry.table
         has_stopped = node_id not in table.nodes or table.is_gone(node_id) or self.is_revived(node_id)
-        return has_stopped and self.has_reviver(node_id)
+        return has_stopped and (self.has_reviver(node_id) or self._home_names.has_reviver(node_id))
 
     def is_permanent_holder(self, node_id: str) -> bool:
         """Whether a node is a running program that keeps its copies on a disk."""

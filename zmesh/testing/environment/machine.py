@@ -6,7 +6,7 @@ Each name is a host of the world, whose disk is that name's directory. A program
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
+from collections.abc import Collection, Container
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain, count
 from typing import Final
@@ -144,7 +144,7 @@ class SimulatedMachineHome:
     def is_only_node(self) -> bool:
         return not any(host.is_up for host in self._machine.hosts.values() if host is not self._host)
 
-    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+    def scan(self, skipped: Container[str], *, whole_home: bool, also: Collection[str] = ()) -> list[NodeDirectory]:
         others = [host for name, host in self._machine.hosts.items() if host is not self._host and name not in skipped]
         return [each for each in map(self._describe, others) if each.has_state or each.journal_version is not None]
 
@@ -176,6 +176,10 @@ class SimulatedMachineHome:
 
     def identity_of(self, name: str) -> None:
         """Return nothing, because simulated nodes have no keys."""
+
+    def has_released_name(self, name: str) -> bool:
+        """Say no. The question concerns other machine names, which a simulated home does not have."""
+        return False
 
     def without_revival(self, name: str) -> AbstractContextManager[None]:
         """Do nothing, because only real nodes open the files of stopped ones for commands."""
