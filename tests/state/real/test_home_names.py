@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.state.real.test_hosting import replicas_on
 from tests.state.real.test_state_faults import child, three_vote
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
 from zmesh.base.model import now_ms
 from zmesh.security import Keystore
@@ -133,6 +133,34 @@ async def test_a_running_program_continues_when_the_only_voter_ends(home):
 
 
 @in_loop
+async def test_a_replica_is_revived_as_soon_as_its_process_has_closed_its_files(home):
+    await run_alone(home, "planner", 0)
+    # A command that has opened the files stands for a process that is slow to end.
+    with Keystore(home, "default").node_store.borrowed("planner"):
+        reporter = zmesh.AgentNetwork(config(home, "reporter"))
+        await reporter.join_network()
+        reading = asyncio.create_task(plan(reporter, ConsistencyLevel.QUORUM).get())
+        shard_map = node_of(reporter).state_host.weak.shard_map
+        await until(shard_map.needed_other_names, "the reporter needs the planner")
+    try:
+        assert await reading == 1
+    finally:
+        await reporter.leave_network()
+
+
+@in_loop
+async def test_a_node_that_has_stopped_its_replicas_does_not_count_on_itself(home):
+    async with Mesh(home) as mesh:
+        a, b, c = [await mesh.node(name) for name in "abc"]
+        await advance(a, 0)
+        await three_vote(a)
+        host = node_of(a).state_host
+        await host.strong.leave()
+        await asyncio.gather(b.leave_network(), c.leave_network())
+        await until(lambda: host.has_majority() is False, "the store is known to be unavailable")
+
+
+@in_loop
 async def test_the_replica_returns_to_its_owner(home):
     await run_alone(home, "planner", 0)
     async with Mesh(home) as mesh:
@@ -219,6 +247,18 @@ async def test_names_with_different_rights_stay_separate_machines(home, first, s
                 await plan(node, level, timeout_s=5.0).get()
         assert replicas_on(node) == ()
     await run_alone(home, first, 1)
+
+
+@in_loop
+async def test_a_stand_in_passes_the_replica_to_a_permanent_node(home):
+    await run_alone(home, "auditor", 0)
+    async with Mesh(home) as mesh:
+        reporter = await mesh.node("reporter")
+        await apply_policy(reporter, b'[everyone]\nmay.do = "everything"\n')
+        await advance(reporter, 1)
+        server = await mesh.node("planner", voter=True)
+        await until(lambda: "auditor" in replicas_on(server), "the permanent node runs the replica")
+        await advance(reporter, 2)
 
 
 @in_loop

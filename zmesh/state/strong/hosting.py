@@ -270,6 +270,7 @@ class ReplicaHost:
         self._own = settings.own
         self._channel = channel
         self._placement = placement
+        self._stand_ins = stand_ins
         self._clock = clock
         self._incidents = incidents
         self._access = access
@@ -609,6 +610,7 @@ class ReplicaHost:
     async def leave(self) -> None:
         """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""
         self.is_leaving = True
+        self._stand_ins.withdraw()
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.refuse_work()
         for hosted in list(self.hosted.values()):

@@ -269,10 +269,15 @@ class StandIns:
         self._placement = placement
         self._home_names = home_names
         self._access = access
+        self._has_withdrawn = False
+
+    def withdraw(self) -> None:
+        """Record that this node starts no more replicas, so that its last requests do not wait for one."""
+        self._has_withdrawn = True
 
     def includes_this_node(self, member: str) -> bool:
         own = self._placement.current.nodes.get(self._own)
-        return own is not None and self.may_start(own, member)
+        return own is not None and not self._has_withdrawn and self.may_start(own, member)
 
     def may_start(self, record: NodeRecord, member: str) -> bool:
         return self._home_names.may_stand_in(record.node_id, member) and self._is_eligible(record)
