@@ -33,7 +33,8 @@ class HomeNames:
         self._access = access
         # A machine name that belongs to another home has None.
         self._certificates: dict[str, bytes | None] = {}
-        self._equal_rights: dict[tuple[str, str], bool] = {}
+        # The keys are pairs of certificates.
+        self._equal_rights: dict[tuple[bytes, bytes], bool] = {}
         if files is not None:
             table.on_change.append(self._member_changed)
             access.on_policy.append(self._equal_rights.clear)
@@ -57,11 +58,11 @@ class HomeNames:
         policy = self._access.enforced
         if policy is None:
             return True
-        if (machine, other) not in self._equal_rights:
+        if (certificate, other_certificate) not in self._equal_rights:
             actor = self._access.certified_actor(policy, machine, certificate)
             other_actor = self._access.certified_actor(policy, other, other_certificate)
-            self._equal_rights[machine, other] = have_equal_rights(policy, actor, other_actor)
-        return self._equal_rights[machine, other]
+            self._equal_rights[certificate, other_certificate] = have_equal_rights(policy, actor, other_actor)
+        return self._equal_rights[certificate, other_certificate]
 
     def has_reviver(self, name: str) -> bool:
         """Whether a node with another machine name is up that would revive the node ``name`` for a quorum."""
@@ -94,5 +95,4 @@ class HomeNames:
 
     def _member_changed(self, node_id: str) -> None:
         """Forget the certificate, which a starting node may have created or renewed."""
-        if self._certificates.pop(machine_of(node_id), None) is not None:
-            self._equal_rights.clear()
+        self._certificates.pop(machine_of(node_id), None)

@@ -12,6 +12,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of
 from zmesh import ConsistencyLevel
 from zmesh.base.model import now_ms
 from zmesh.security import Keystore
+from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.voters import VoterSettings
 
 LEVELS = (ConsistencyLevel.STRONG, ConsistencyLevel.QUORUM)
@@ -150,14 +151,16 @@ async def test_a_replica_is_revived_as_soon_as_its_process_has_closed_its_files(
 
 @in_loop
 async def test_a_node_that_has_stopped_its_replicas_does_not_count_on_itself(home):
+    await run_alone(home, "planner", 0)
+    storage = ReplicaFileStorage(Keystore(home, "default").state_files()["planner"].strong)
+    # The lock keeps the reporter from starting the replica before it leaves.
+    assert storage.try_lock()
     async with Mesh(home) as mesh:
-        a, b, c = [await mesh.node(name) for name in "abc"]
-        await advance(a, 0)
-        await three_vote(a)
-        host = node_of(a).state_host
-        await host.strong.leave()
-        await asyncio.gather(b.leave_network(), c.leave_network())
-        await until(lambda: host.has_majority() is False, "the store is known to be unavailable")
+        reporter = await mesh.node("reporter")
+        await node_of(reporter).state_host.strong.leave()
+        storage.unlock()
+        with pytest.raises(zmesh.MinorityPartition, match="restart planner"):
+            await plan(reporter, ConsistencyLevel.STRONG).get()
 
 
 @in_loop
@@ -263,10 +266,12 @@ async def test_a_stand_in_passes_the_replica_to_a_permanent_node(home):
 
 @in_loop
 async def test_a_policy_that_separates_the_names_takes_the_replica_from_a_stand_in(home):
-    await run_alone(home, "planner", 0)
+    async with Mesh(home) as mesh:
+        planner = await mesh.node("planner")
+        await apply_policy(planner, EQUAL_RIGHTS)
+        await advance(planner, 0)
     async with Mesh(home) as mesh:
         reporter = await mesh.node("reporter")
-        await apply_policy(reporter, EQUAL_RIGHTS)
         await advance(reporter, 1)
         assert replicas_on(reporter) == ("planner",)
         await apply_policy(reporter, DIFFERENT_RIGHTS)
