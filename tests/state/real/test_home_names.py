@@ -163,6 +163,24 @@ async def test_a_node_that_has_stopped_its_replicas_does_not_count_on_itself(hom
             await plan(reporter, ConsistencyLevel.STRONG).get()
 
 
+@pytest.mark.parametrize("moment", ["before the takeover", "during the election"])
+@in_loop
+async def test_an_outage_during_a_slow_exit_ends_with_that_exit(home, moment):
+    async with Mesh(home) as mesh:
+        planner = await mesh.node("planner")
+        await plan(planner, ConsistencyLevel.STRONG).put(1)
+        await node_of(planner).state_host.strong.leave()
+        reporter = await mesh.node("reporter")
+        with pytest.raises(zmesh.MinorityPartition, match="have no leader"):
+            await plan(reporter, ConsistencyLevel.STRONG, timeout_s=5.0).get()
+        leaving = asyncio.create_task(planner.leave_network())
+        await until(lambda: node_of(reporter).registry.table.is_gone("planner"), "the planner has left")
+        if moment == "during the election":
+            await until(lambda: replicas_on(reporter), "the reporter has taken over")
+        assert await plan(reporter, ConsistencyLevel.STRONG).get() == 1
+        await leaving
+
+
 @in_loop
 async def test_the_replica_returns_to_its_owner(home):
     await run_alone(home, "planner", 0)
