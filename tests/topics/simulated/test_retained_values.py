@@ -385,9 +385,9 @@ async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
         await asyncio.sleep(34)
         with mesh.simulation.partition("b"):
             await asyncio.sleep(8)
-            for level in range(3):
-                # The first value is written at once, and the others must wait for their turn.
-                await asyncio.sleep(0.02)
+            # The last value must wait for its turn, because its predecessor has just been written.
+            for level, pause_s in enumerate([0, 1, 0.02]):
+                await asyncio.sleep(pause_s)
                 await script.topic("level").publish(level, retain=True)
             await script.leave_network()
         (event,) = await received(events, 12)
