@@ -45,12 +45,6 @@ def test_simulated_machines_keep_their_data_through_many_restarts(machines, mode
 
 
 @pytest.mark.computes
-def test_first_reads_are_right_if_a_sibling_knows_the_epoch_first():
-    """This seed has that rare order of events. A planted mistake shows whether it still does."""
-    assert run_simulated(Plan(1035, machines=3, steps=12, together=True)) == []
-
-
-@pytest.mark.computes
 def test_a_simulated_seed_repeats_exactly(capsys):
     logs = []
     for _ in range(2):

@@ -520,9 +520,20 @@ class SlowEpochTracker(EpochTracker):
         await super().wait_for_lookup()
 
 
-@pytest.mark.parametrize("pause_s", [0, 0.02, 0.1])
-@directed
-async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_open(mesh, monkeypatch, pause_s):
+class LateEpochTracker(EpochTracker):
+    """Lets desk/2 read the epoch only after its store has stopped waiting for that, and has guessed a placement."""
+
+    def __init__(self, strong, channel, own, *others):
+        super().__init__(strong, channel, own, *others)
+        self.delay_s = 1.3 if own == "desk/2" else 0
+
+    async def _follow_epochs(self):
+        await asyncio.sleep(self.delay_s)
+        await super()._follow_epochs()
+
+
+async def first_reads_of_two_programs(mesh, monkeypatch, tracker, pause_s):
+    """Both start with an old copy, and only a stopped sibling has the latest value."""
     desk, lamp = SimulatedMachine(mesh, "desk"), SimulatedMachine(mesh, "lamp")
     *readers, last, peer = [await start(mesh, machine) for machine in (desk, desk, desk, lamp)]
     await last.put("owner", b"desk", QUORUM)
@@ -540,8 +551,19 @@ async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_ope
         await asyncio.sleep(after_s)
         return await (await start(mesh, desk)).get("plan")
 
-    monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", SlowEpochTracker)
-    assert await asyncio.gather(read(0), read(pause_s)) == [b"done", b"done"]
+    monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", tracker)
+    return await asyncio.gather(read(0), read(pause_s))
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.02, 0.1])
+@directed
+async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_open(mesh, monkeypatch, pause_s):
+    assert await first_reads_of_two_programs(mesh, monkeypatch, SlowEpochTracker, pause_s) == [b"done", b"done"]
+
+
+@directed
+async def test_first_read_is_right_if_a_sibling_knows_the_epoch_first(mesh, monkeypatch):
+    assert await first_reads_of_two_programs(mesh, monkeypatch, LateEpochTracker, 0) == [b"done", b"done"]
 
 
 ROOMS = range(8)
