@@ -61,6 +61,9 @@ def check_calls(history: History) -> Iterator[Violation]:
             continue
         if message.kind is Kind.COMMAND and not _due_receivers(history, message):
             continue
+        # Voters that have stopped behind a cut could not give up their votes, so the Raft store needs their return.
+        if message.kind is Kind.ACTOR and _disturbed_s(history, message.sent_at, message.sent_at + TRANSIT_S):
+            continue
         must_outlast_cut = message.kind in (Kind.READY, Kind.DURABLE_COMMAND)
         if must_outlast_cut or not _is_disturbed(history, message.sent_at):
             yield Violation("fails", message.kind, f"{_describe(message)}: {message.error}")

@@ -79,6 +79,14 @@ def test_only_a_plain_send_to_an_absent_program_may_fail(restart, kind, at, expe
     assert restart.violations() == expected
 
 
+@pytest.mark.parametrize(("kind", "expected"), [(Kind.ACTOR, []), (Kind.REQUEST, ["fails"])])
+def test_only_actors_may_fail_between_a_cut_and_the_return_of_the_voters(restart, kind, expected):
+    restart.disturb("lamp")
+    restart.history.disturbance.recovered_at = 16.0
+    restart.fail(kind, 15.0)
+    assert restart.violations() == expected
+
+
 @pytest.mark.parametrize(("kind", "expected"), [(Kind.READY, []), (Kind.COMMAND, ["is stale"])])
 def test_a_plain_send_does_not_reach_the_next_process(restart, kind, expected):
     restart.send(kind, 10.2, restart.new)
