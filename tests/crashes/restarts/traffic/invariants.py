@@ -14,7 +14,7 @@ from math import inf
 
 from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.traffic.application import GRACE_PERIOD_S
-from tests.crashes.restarts.traffic.history import History, Message, Process
+from tests.crashes.restarts.traffic.history import Delivery, History, Message, Process
 from tests.crashes.restarts.traffic.plan import DURABLE, Kind, Stop
 
 TO_AN_ID = (Kind.COMMAND, Kind.READY, Kind.DURABLE_COMMAND)
@@ -74,7 +74,7 @@ def check_delivery(history: History) -> Iterator[Violation]:
     for message in history.messages:
         if not message.is_accepted:
             continue
-        handlers = [delivery.process for delivery in message.deliveries]
+        handlers = [each.process for each in message.deliveries if not _was_unsent_at_exit(history, message, each)]
         if message.kind in (*TO_ALL, Kind.COMMAND):
             for process in _due_receivers(history, message):
                 if process not in handlers and not _may_be_lost(history, message, [process]):
@@ -152,6 +152,13 @@ def _may_be_lost(history: History, message: Message, receivers: Sequence[Process
     running = [each for each in receivers if each.ready_at < message.accepted_at < each.ended_at + TRANSIT_S]
     near = [each for each in running if each not in beyond]
     return message.kind is Kind.WORK and bool(near) and all(_is_cut(history, each.stopped_at) for each in near)
+
+
+def _was_unsent_at_exit(history: History, message: Message, delivery: Delivery) -> bool:
+    """A simulated connection empties its queue even after its process has ended. A real socket loses those events."""
+    ended_at = message.sender.ended_at
+    is_on_slow_link = _is_disturbed(history, ended_at) and not _is_cut(history, ended_at)
+    return message.kind in TO_ALL and is_on_slow_link and delivery.at > ended_at + UNCONFIRMED_S
 
 
 def _describe(message: Message) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 MACHINES = ("desk", "lamp", "shed", "yard")
@@ -31,7 +31,8 @@ class Kind(StrEnum):
     ACTOR = "actor"
 
 
-BASIC = (Kind.READY, Kind.WORK, Kind.REQUEST, Kind.QUEUE, Kind.TOPIC, Kind.BROADCAST)
+PUBLISHED = (Kind.QUEUE, Kind.TOPIC, Kind.BROADCAST)
+BASIC = (Kind.READY, Kind.WORK, Kind.REQUEST, *PUBLISHED)
 DURABLE = (Kind.DURABLE_COMMAND, Kind.DURABLE_WORK, Kind.DURABLE_QUEUE)
 
 
@@ -121,7 +122,11 @@ def draw_plan(seed: int, machine_count: int | None = None, step_count: int = STE
     if steps and len(machines) > 1:
         draw_last = rng.choice([_draw_step, _draw_step, _draw_step_with_cut, _draw_step_with_cut, _draw_backlog_step])
         steps[-1] = draw_last(rng, programs[1:])
-    return Plan(seed, tuple(programs), load, tuple(steps), rng.choice(list(Stop)), guest)
+    last_stop = rng.choice(list(Stop))
+    # An exit that waits for its events also delivers its direct messages, which could hide their loss.
+    if rng.random() < 0.2:
+        load = replace(load, kinds=tuple(kind for kind in load.kinds if kind not in PUBLISHED))
+    return Plan(seed, tuple(programs), load, tuple(steps), last_stop, guest)
 
 
 def _draw_programs(rng: random.Random, machines: Sequence[str], guest: str | None) -> list[Program]:

@@ -58,6 +58,16 @@ def test_only_a_cut_can_hide_a_stop(restart, machine, is_cut, is_excused):
     assert restart.violations() == ([] if is_excused else ["is lost"])
 
 
+@pytest.mark.parametrize(("handled_at", "expected"), [(9.4, []), (9.9, ["is lost"])])
+def test_an_event_must_cross_a_slow_link_before_its_publisher_ends(restart, handled_at, expected):
+    restart.disturb("desk", is_cut=False)
+    restart.server.stopped_at = 9.1
+    restart.server.ended_at = 9.5
+    restart.send(Kind.TOPIC, 9.0)
+    restart.history.messages[0].deliveries.append(Delivery(restart.old, handled_at, 0))
+    assert restart.violations() == expected
+
+
 def test_the_cut_of_a_third_machine_excuses_no_loss(restart):
     restart.disturb("shed")
     restart.send(Kind.READY, 10.2)

@@ -11,7 +11,7 @@ from zmesh.coordinator.leave_notices import LeaveNotices
 pytestmark = pytest.mark.computes
 
 # CI runs the first seed, which has two machines and every kind of message.
-SEEDS = (2, 3, 4, 11, 20, 23)
+SEEDS = (2, 3, 11, 20, 26, 43, 87, 116)
 
 
 @pytest.mark.sweep

@@ -7,7 +7,7 @@ import itertools
 import logging
 import traceback
 from collections.abc import Coroutine, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from math import inf
 from typing import Any
 
@@ -29,8 +29,8 @@ SETTLE_S = 6.0
 LEAD_S = 1.5
 # The last messages get this long to arrive.
 DELIVERY_S = 20.0
-# A backlog needs about 10 s on the slow link, which is longer than any fixed wait of a stop.
-SLOW_BYTES_PER_S = 250_000
+# A backlog needs about 16 s on the slow link, which is longer than the fixed waits of a stop.
+SLOW_BYTES_PER_S = 150_000
 # The names that a machine may generate during a cut.
 MAX_GENERATED_NAMES = 8
 
@@ -108,12 +108,10 @@ class TrafficTrial:
 
     async def _restart(self, program: Program, step: Step) -> None:
         await asyncio.sleep(LEAD_S + step.delays_s[program])
-        if step.backlog is None:
-            await self._stop(program, step.stop)
-        else:
-            with self._slow_link(program, step.backlog):
-                await self._stop(program, step.stop, step.backlog)
-        await asyncio.sleep(step.away_s)
+        network = nullcontext() if step.backlog is None else self._slow_link(program, step.backlog)
+        with network:
+            await self._stop(program, step.stop, step.backlog)
+            await asyncio.sleep(step.away_s)
         await self._start(program)
 
     async def _start(self, program: Program) -> None:
