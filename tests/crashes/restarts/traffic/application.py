@@ -207,6 +207,7 @@ class Application:
         try:
             await self._call(kind, to, number, (b"%d" % number).ljust(payload_bytes))
         except zmesh.NetworkError as error:
+            message.failed_at = _now()
             message.error = f"{type(error).__name__}: {error}"
         else:
             message.accepted_at = _now()

@@ -43,8 +43,9 @@ class Message:
     # The number of the receiving program, for the kinds that are sent to an id.
     to: int
     sent_at: float
-    # When the call returned. A call that its program's stop has cancelled has neither this time nor an error.
+    # When the call returned or raised. A call that its program's stop has cancelled has neither time.
     accepted_at: float = inf
+    failed_at: float = inf
     error: str = ""
     deliveries: list[Delivery] = field(default_factory=list)
 

@@ -65,7 +65,8 @@ def check_calls(history: History) -> Iterator[Violation]:
         if message.kind is Kind.ACTOR and _disturbed_s(history, message.sent_at, message.sent_at + TRANSIT_S):
             continue
         must_outlast_cut = message.kind in (Kind.READY, Kind.DURABLE_COMMAND)
-        if must_outlast_cut or not _is_disturbed(history, message.sent_at):
+        is_disturbed = _is_disturbed(history, message.sent_at) or _is_disturbed(history, message.failed_at)
+        if must_outlast_cut or not is_disturbed:
             yield Violation("fails", message.kind, f"{_describe(message)}: {message.error}")
 
 

@@ -24,7 +24,7 @@ class Restart:
         self.history.messages.append(Message(kind, self.server, 2, at, at, deliveries=deliveries))
 
     def fail(self, kind, at):
-        self.history.messages.append(Message(kind, self.server, 2, at, error="UnknownAgent"))
+        self.history.messages.append(Message(kind, self.server, 2, at, failed_at=at, error="UnknownAgent"))
 
     def disturb(self, machine, *, is_cut=True):
         self.history.disturbance = Disturbance(machine, is_cut, 9.0, 11.0, 12.0)
