@@ -430,6 +430,14 @@ class QuorumMonitor:
         likely_voter_count = min(member_count, USUAL_VOTERS)
         return up_count > likely_voter_count // 2
 
+    @property
+    def has_enough_voters(self) -> bool:
+        """False if the voters are known, and those that run or can be taken over are no majority."""
+        voters = self.voters
+        if not voters or not self._are_voters_confirmed:
+            return True
+        return sum(map(self._is_up_or_starting, voters)) > len(voters) // 2
+
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, or another one runs the replica with its name."""
         placement = self._placement.current

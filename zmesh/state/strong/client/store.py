@@ -23,6 +23,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.tasks import sliding_timeout
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
 from zmesh.state.protocol.kv_codec import (
     DEFERRED,
@@ -167,6 +168,14 @@ class StrongClient(StrongStore):
     def absence(self) -> str:
         """Why the store is known to be unavailable, or "" if it is not."""
         return self._quorum_monitor.absence
+
+    @property
+    def has_enough_voters(self) -> bool:
+        return self._quorum_monitor.has_enough_voters
+
+    def is_on_voting_machine(self, node_id: str) -> bool:
+        hosts = map(self._host_of, self._quorum_monitor.voters)
+        return machine_of(node_id) in map(machine_of, hosts)
 
     async def _raise_if_still_absent(self) -> None:
         """Raise ``MinorityPartition``, unless the store is back after one iteration of the event loop."""

@@ -1,0 +1,233 @@
+"""QUORUM and STRONG keys outlast graceful stops in any combination, and the stops are quick and quiet.
+
+A seed chooses the machines, their programs and the voters, and then stops and restarts programs in several rounds. To
+try more seeds, run ``python -m tests.state.simulated.test_graceful_stops FIRST COUNT``.
+"""
+
+import asyncio
+import logging
+import random
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedNode
+from zmesh.testing import Simulation, direct
+from zmesh.testing.environment.machine import SimulatedMachine
+
+QUORUM = zmesh.ConsistencyLevel.QUORUM
+# With five machines, these keys have several different sets of replicas.
+KEYS = [f"key{number}" for number in range(6)]
+LONGEST_STOP_S = 2.9
+LONGEST_OPERATION_S = 4.0
+
+
+class Program(DirectedNode):
+    """A program that ends when it is told to, normally or by Ctrl-C."""
+
+    def __init__(self, simulation, machine, voter):
+        super().__init__(simulation, "")
+        self.machine = machine
+        self.voter = voter
+        self.is_running = False
+
+    async def run(self):
+        self._ending = None
+        await self.start_on(self.machine, voter=self.voter)
+        self.is_running = True
+
+    async def _main(self, place):
+        self._jobs = asyncio.Queue()
+        self._task = asyncio.current_task()
+        self.network = zmesh.AgentNetwork(place.network.config.with_changes(**self._settings), place.planes)
+        with suppress(asyncio.CancelledError):
+            async with self.network:
+                self._joined.set_result(None)
+                jobs = []
+                while not self._ending:
+                    jobs.append(asyncio.create_task((await self._jobs.get())()))
+                    await asyncio.sleep(0)
+        self._ending.set_result(None)
+
+    async def stop(self, *, by_ctrl_c=False):
+        """Return how long the stop has taken."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        self.is_running = False
+        self._ending = loop.create_future()
+        self.call(self._task.cancel if by_ctrl_c else lambda: None)
+        await self._ending
+        return loop.time() - began
+
+
+@dataclass
+class Register:
+    """The values that a read of a key may return: the last confirmed one, or a later one whose write has failed."""
+
+    confirmed: int = 0
+    attempted: int = 0
+
+
+class Trial(logging.Handler):
+    """One run. The *survivor* is a program that may hold the Raft store, and never stops."""
+
+    def __init__(self, seed):
+        super().__init__(logging.WARNING)
+        self.rng = random.Random(seed)
+        self.simulation = Simulation(seed)
+        self.registers = {key: Register() for key in KEYS}
+        self.findings = []
+        self.story = []
+        self.stops_s = []
+
+    def emit(self, record):
+        # The search for peers has its own tests.
+        if not record.getMessage().startswith("nobody_found"):
+            self.find(f"warning: {record.getMessage()}")
+
+    def tell(self, event):
+        self.story.append(f"{self.simulation.world.now:.2f} {event}")
+
+    def find(self, finding):
+        self.findings.append(finding)
+        self.tell(finding)
+
+    def run(self, scenario):
+        logger = logging.getLogger("zmesh")
+        try:
+            direct(self.simulation.world, asyncio.wait_for(scenario, 600))
+        finally:
+            logger.removeHandler(self)
+            self.simulation.close()
+        return self.findings
+
+    async def start(self, **voters_by_machine):
+        """Start the programs of each machine with these values of ``voter``, and write all keys."""
+        self.programs = []
+        for name, voters in voters_by_machine.items():
+            machine = SimulatedMachine(self.simulation, name)
+            for voter in voters:
+                self.programs.append(Program(self.simulation, machine, voter))
+                await self.programs[-1].run()
+                await asyncio.sleep(0.1)
+        self.tell(f"started {voters_by_machine}")
+        await asyncio.sleep(2.5)
+        await self.use_keys(self.rng.choice(self.programs))
+        await asyncio.sleep(8)
+        logging.getLogger("zmesh").addHandler(self)
+        return self.programs
+
+    async def attempt(self, program, operation, *arguments, **options):
+        began = self.simulation.world.now
+        try:
+            return await program.call(operation, *arguments, **options)
+        finally:
+            took_s = self.simulation.world.now - began
+            if took_s > LONGEST_OPERATION_S:
+                self.find(f"an operation of {program.name} took {took_s:.1f} s")
+
+    async def use_keys(self, program):
+        state = program.network.state
+        for key, register in self.registers.items():
+            try:
+                found = await self.attempt(program, state.get, key, consistency=QUORUM)
+                value = int(found.data) if found else 0
+                if not register.confirmed <= value <= register.attempted:
+                    self.find(f"{program.name} has read {value} from {register}")
+                register.attempted += 1
+                await self.attempt(program, state.put, key, b"%d" % register.attempted, consistency=QUORUM)
+                register.confirmed = register.attempted
+            except zmesh.MinorityPartition as error:
+                self.find(f"QUORUM failed on {program.name}: {error}")
+                return
+
+    async def use_raft_store(self, program):
+        try:
+            await self.attempt(program, lambda: program.network.state.strong("key").put(b""))
+        except zmesh.MinorityPartition as error:
+            self.find(f"STRONG failed on {program.name}: {error}")
+
+    async def stop(self, program, delay_s=0.0, restart_after_s=inf):
+        await asyncio.sleep(delay_s)
+        by_ctrl_c = self.rng.random() < 0.5
+        self.tell(f"{program.name} stops")
+        took_s = await program.stop(by_ctrl_c=by_ctrl_c)
+        self.stops_s.append(took_s)
+        self.tell(f"{program.name} has ended")
+        if took_s > LONGEST_STOP_S:
+            self.find(f"the stop of {program.name} took {took_s:.1f} s")
+        if restart_after_s < inf:
+            await asyncio.sleep(restart_after_s)
+            await self.restart(program)
+
+    async def restart(self, program):
+        await program.run()
+        self.tell(f"{program.name} has started")
+
+    async def random_rounds(self):
+        rng = self.rng
+        mode = rng.choice(["default", "each machine", "each program", "survivor"])
+        first, others = {
+            "default": (None, None),
+            "each machine": (True, None),
+            "each program": (True, True),
+            "survivor": (False, False),
+        }[mode]
+        voters = {name: [first, *[others] * rng.randint(0, 2)] for name in "abcde"[: rng.randint(1, 5)]}
+        if mode == "survivor":
+            voters["a"][0] = True
+        programs = await self.start(**voters)
+        survivor = programs[0] if mode == "survivor" else rng.choice(programs)
+        self.tell(f"{survivor.name} survives")
+        for _ in range(rng.randint(1, 3)):
+            await self.random_round(survivor)
+            if self.findings:
+                return
+
+    async def random_round(self, survivor):
+        rng = self.rng
+        share = rng.choice([0.5, 0.8, 1, 1])
+        stopping = [program for program in self.programs if program.is_running and program is not survivor]
+        if rng.random() < 0.5:
+            machines = [machine for machine in dict.fromkeys(each.machine for each in stopping) if rng.random() < share]
+            stopping = [program for program in stopping if program.machine in machines]
+        else:
+            stopping = [program for program in stopping if rng.random() < share]
+        spread_s = rng.choice([0, 0.03, 0.1, 0.3, 0.7, 1, 1.5, 4])
+        restarts_s = rng.choice([[inf], [inf], [inf, 0.05, 0.5, 2]])
+        stops = asyncio.gather(*(self.stop(each, rng.uniform(0, spread_s), rng.choice(restarts_s)) for each in stopping))
+        has_traffic = rng.random() < 0.5
+        while has_traffic and not stops.done():
+            await self.use_keys(survivor)
+            await asyncio.sleep(0.2)
+        await stops
+
+        await asyncio.sleep(rng.choice([0, 1, 12]))
+        for program in self.programs:
+            if program.is_running:
+                await self.use_keys(program)
+        await self.use_raft_store(survivor)
+
+        share = rng.choice([0.5, 1])
+        returning = [program for program in self.programs if not program.is_running and rng.random() < share]
+        await asyncio.gather(*map(self.restart, returning))
+        await asyncio.sleep(rng.choice([0, 1, 2.5, 6]))
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(12))
+def test_keys_outlast_random_stops_and_restarts(seed):
+    trial = Trial(seed)
+    assert not trial.run(trial.random_rounds()), "\n".join(trial.story)
+
+
+if __name__ == "__main__":
+    first_seed, seed_count = map(int, sys.argv[1:])
+    for each_seed in range(first_seed, first_seed + seed_count):
+        each_trial = Trial(each_seed)
+        if each_trial.run(each_trial.random_rounds()):
+            print(f"seed {each_seed}:", *each_trial.story, sep="\n  ")
