@@ -22,6 +22,7 @@ from zmesh.testing.environment.machine import SimulatedMachine
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 # With five machines, these keys have several different sets of replicas.
 KEYS = [f"key{number}" for number in range(6)]
+SPREADS_S = [0, 0.03, 0.1, 0.3, 0.7, 1, 1.5, 4]
 LONGEST_STOP_S = 2.9
 LONGEST_OPERATION_S = 4.0
 
@@ -168,7 +169,8 @@ class Trial(logging.Handler):
         await program.run()
         self.tell(f"{program.name} has started")
 
-    async def random_rounds(self):
+    async def start_random_mesh(self):
+        """Start up to five machines with up to three programs each."""
         rng = self.rng
         mode = rng.choice(["default", "each machine", "each program", "survivor"])
         first, others = {
@@ -180,8 +182,12 @@ class Trial(logging.Handler):
         voters = {name: [first, *[others] * rng.randint(0, 2)] for name in "abcde"[: rng.randint(1, 5)]}
         if mode == "survivor":
             voters["a"][0] = True
-        programs = await self.start(**voters)
-        survivor = programs[0] if mode == "survivor" else rng.choice(programs)
+        return await self.start(**voters)
+
+    async def random_rounds(self):
+        rng = self.rng
+        programs = await self.start_random_mesh()
+        survivor = rng.choice([program for program in programs if program.voter is not False])
         self.tell(f"{survivor.name} survives")
         for _ in range(rng.randint(1, 3)):
             await self.random_round(survivor)
@@ -197,7 +203,7 @@ class Trial(logging.Handler):
             stopping = [program for program in stopping if program.machine in machines]
         else:
             stopping = [program for program in stopping if rng.random() < share]
-        spread_s = rng.choice([0, 0.03, 0.1, 0.3, 0.7, 1, 1.5, 4])
+        spread_s = rng.choice(SPREADS_S)
         restarts_s = rng.choice([[inf], [inf], [inf, 0.05, 0.5, 2]])
         stops = asyncio.gather(*(self.stop(each, rng.uniform(0, spread_s), rng.choice(restarts_s)) for each in stopping))
         has_traffic = rng.random() < 0.5
@@ -216,6 +222,23 @@ class Trial(logging.Handler):
         returning = [program for program in self.programs if not program.is_running and rng.random() < share]
         await asyncio.gather(*map(self.restart, returning))
         await asyncio.sleep(rng.choice([0, 1, 2.5, 6]))
+
+    async def restart_of_the_mesh(self):
+        """All programs stop and return. A visitor may outlast them, and then leaves for good."""
+        rng = self.rng
+        programs = await self.start_random_mesh()
+        visitor = Program(self.simulation, SimulatedMachine(self.simulation, "visitor"), voter=False)
+        if rng.random() < 0.5:
+            await self.restart(visitor)
+            await asyncio.sleep(rng.choice([0, 4]))
+        spread_s = rng.choice(SPREADS_S)
+        await asyncio.gather(*(self.stop(program, rng.uniform(0, spread_s)) for program in programs))
+        if visitor.is_running:
+            await self.stop(visitor)
+        await asyncio.sleep(0.1)
+        await asyncio.gather(*map(self.restart, programs))
+        await asyncio.sleep(35)
+        await self.use_keys(rng.choice(programs))
 
 
 @pytest.mark.sweep

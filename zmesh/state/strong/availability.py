@@ -430,6 +430,11 @@ class QuorumMonitor:
         likely_voter_count = min(member_count, USUAL_VOTERS)
         return up_count > likely_voter_count // 2
 
+    def possible_voters(self) -> set[str]:
+        """The voters by all accounts. A leader that has left its vote to another still announces the former ones."""
+        announced = (record.voters for record in self._placement.current.member_records())
+        return set(self.voters).union(*announced)
+
     @property
     def has_enough_voters(self) -> bool:
         """False if the voters are known, and those that run or can be taken over are no majority."""

@@ -545,13 +545,13 @@ class GroupDeparture:
             self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
 
     async def _leaving_members(self, wait_s: float) -> list[str]:
-        """The members that have announced their shutdown, and have not restarted since."""
+        """The members that have announced their shutdown, and whose host has not changed or restarted since."""
         items, _ = await self._client.items(LEAVING_PREFIX, wait_s)
         announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
         for record in self._host.placement.member_records():
             # Earlier versions announce no incarnation.
             incarnation = announced.get(record.node_id) or b""
-            if incarnation.isdigit() and int(incarnation) < record.incarnation:
+            if incarnation.isdigit() and int(incarnation) != record.incarnation:
                 del announced[record.node_id]
         return list(announced)
 

@@ -174,7 +174,7 @@ class StrongClient(StrongStore):
         return self._quorum_monitor.has_enough_voters
 
     def is_on_voting_machine(self, node_id: str) -> bool:
-        hosts = map(self._host_of, self._quorum_monitor.voters)
+        hosts = map(self._host_of, self._quorum_monitor.possible_voters())
         return machine_of(node_id) in map(machine_of, hosts)
 
     async def _raise_if_still_absent(self) -> None:
