@@ -436,12 +436,10 @@ class QuorumMonitor:
         return set(self.voters).union(*announced)
 
     @property
-    def has_enough_voters(self) -> bool:
-        """False if the voters are known, and those that run or can be taken over are no majority."""
-        voters = self.voters
-        if not voters or not self._are_voters_confirmed:
-            return True
-        return sum(map(self._is_up_or_starting, voters)) > len(voters) // 2
+    def is_majority_running(self) -> bool:
+        """Whether most voters have a host now. Unlike ``has_majority``, this gives a missing voter no time."""
+        voters = self.voters_or_members
+        return sum(name in self._placement.current.hosts for name in voters) > len(voters) // 2
 
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, or another one runs the replica with its name."""

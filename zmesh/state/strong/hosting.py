@@ -604,6 +604,16 @@ class ReplicaHost:
         if self._releasing:
             await asyncio.wait(self._releasing.values())
 
+    def stay(self) -> None:
+        """Undo ``leave``, so that the released replicas run here again."""
+        self.is_leaving = False
+        self._changed()
+
+    def is_run_elsewhere(self, member: str) -> bool:
+        """Whether another node has opened the replica ``member``."""
+        is_open = any(record.node_id == member for record in self.placement.member_records())
+        return is_open and self.host_of(member) != self._own
+
     async def close(self) -> None:
         """Close and unlock the replicas' files. A file that fails to close stays locked until the process ends."""
         await self.leave()

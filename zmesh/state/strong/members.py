@@ -26,7 +26,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord, RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.registry.registry import Registry
-from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Service
@@ -78,6 +78,8 @@ GIVE_UP_STEP_S: Final = 0.02
 # A leaving voter first waits for two heartbeats. Nodes that are being stopped at the same time can then announce that
 # they do not want the vote.
 OTHER_SHUTDOWNS_WAIT_S: Final = 0.5
+# A leaving voter waits this long to see a sibling run its replica. The sibling may be blocked, or the file large.
+TAKE_OVER_S: Final = 1.0
 # A node that may not hold the store asks at this interval whether the group still needs it.
 ERASE_S: Final = 1.0
 # If that node still has its replica after this time, it reports an incident, whose source is ``STRONG_STORE``.
@@ -329,7 +331,13 @@ class MemberSelector:
         successors = self.successors()
         own_member = self._own_member(available)
         others = [node for node in available if node.name in successors]
-        return self._planner.trusted_successors(self._clock(), own_member, others, voters, _voter_records_in(replica))
+        # A node that shuts down declines the vote, but a sibling that stays is about to take over its replica.
+        declining = {machine_of(node.name) for node in others if node.voter_preference == VoterPreference.NO_VOTE}
+        heirs = (node for node in self.eligible_nodes() if machine_of(node.name) in declining)
+        others += [node for node in heirs if node not in available and self._host.host_of(node.name) != self._own]
+        listed_at = {node.name: self._placement.listed_at(self._host.host_of(node.name)) for node in others}
+        records = _voter_records_in(replica)
+        return self._planner.trusted_successors(self._clock(), own_member, others, voters, records, listed_at)
 
     def _own_member(self, available: Sequence[AvailableNode]) -> AvailableNode:
         """Describe the member that this node runs. If ``available`` omits it, this node's record stands in for it."""
@@ -468,7 +476,7 @@ class GroupDeparture:
         self._clock = clock
 
     async def leave(self) -> bool:
-        """Stop running replicas. Returns whether other machines have votes.
+        """Stop running replicas. Returns whether the store may continue without this node.
 
         If no other node of this machine takes over, and the remaining voters would be no majority, the member first
         gives up its vote.
@@ -482,7 +490,9 @@ class GroupDeparture:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    if not await self._will_be_taken_over(member):
+                    is_taken_over = await self._pass_to_sibling(member)
+                    replica = self._host.replica
+                    if replica is not None and not is_taken_over:
                         await self._give_up_vote(replica, member, wait_s)
         elif replica is not None or self._host.rules.has_siblings:
             # A vote that this node got now would be lost with it.
@@ -491,12 +501,30 @@ class GroupDeparture:
         await self._host.leave()
         return not is_sole_voter
 
-    async def _will_be_taken_over(self, member: str) -> bool:
-        """Whether another node of this machine will take over the member's replica."""
-        if self._host.rules.has_replacement_host(member) and self._selector.successors():
+    async def _pass_to_sibling(self, member: str) -> bool:
+        """Let another node of this machine take over the member's replica. Returns False if this node still runs it.
+
+        The sibling may begin its own shutdown at any moment, and then takes nothing over. So if another machine could
+        get the vote instead, this node stays until the sibling runs the replica, and otherwise runs it again itself.
+        """
+        rules = self._host.rules
+        if rules.has_replacement_host(member) and self._selector.successors():
             # Wait briefly, because the whole machine may be shutting down.
             await asyncio.sleep(OTHER_SHUTDOWNS_WAIT_S)
-        return self._host.rules.has_replacement_host(member)
+        if not (rules.has_replacement_host(member) and self._selector.successors()):
+            return rules.has_replacement_host(member)
+
+        await self._host.leave()
+        deadline = self._clock() + TAKE_OVER_S
+        while not self._host.is_run_elsewhere(member) and self._clock() < deadline:
+            if self._host.replica is not None:
+                return False
+            if not rules.has_replacement_host(member):
+                self._host.stay()
+            await asyncio.sleep(GIVE_UP_STEP_S)
+        # The sibling must not count on this node in turn.
+        self._announcer.decline_vote()
+        return True
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.

@@ -11,6 +11,7 @@ replica, which keeps its name. A name can thus stand for both a node and the rep
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from math import inf
 
 from msgspec.structs import replace
 
@@ -236,18 +237,29 @@ class ReplicaPlacement:
 class PlacementCache:
     """Keeps a ``ReplicaPlacement`` in step with the member table and the policy."""
 
-    def __init__(self, registry: Registry, access: AccessControl) -> None:
+    def __init__(self, registry: Registry, access: AccessControl, clock: Callable[[], float]) -> None:
         self.current = ReplicaPlacement(registry.records_up(), access)
         self.version = 0  # It grows with each change, so that results can be cached.
         self._table = registry.table
+        self._clock = clock
+        self._listed_at = dict.fromkeys(self.current.up, clock())
         registry.table.on_change.append(self._node_changed)
         access.on_policy.append(self._policy_changed)
+
+    def listed_at(self, node_id: str) -> float:
+        """Since when this node has seen the present process of a node, or infinity if that node is not up."""
+        return self._listed_at.get(node_id, inf)
 
     def _node_changed(self, node_id: str) -> None:
         node = self._table.nodes.get(node_id)
         record = None
         if node is not None and node.liveness is NodeStatus.ACTIVE:
             record = node.record
+        before = self.current.up.get(node_id)
+        if record is None:
+            self._listed_at.pop(node_id, None)
+        elif before is None or before.incarnation != record.incarnation:
+            self._listed_at[node_id] = self._clock()
         self.current.update(node_id, record)
         self.version += 1
 

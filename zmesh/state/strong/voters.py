@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from math import inf
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -620,11 +621,14 @@ class VoterPlanner:
         others: Sequence[AvailableNode],
         voters: Sequence[str],
         voter_records: VoterRecords,
+        listed_at: Mapping[str, float] = MappingProxyType({}),
     ) -> list[str]:
         """Return the nodes to which this node, ``own``, may hand its vote when it shuts down.
 
         Nodes that may be short-lived are left out. If one of them exited with the vote, the vote would be missing for
         longer than if this node kept it until its next start.
+
+        ``listed_at`` says since when each one's process is up. That may be long before it took over a replica.
         """
         self.update_nodes(now, [own, *others], voters)
         voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
@@ -640,7 +644,8 @@ class VoterPlanner:
             is_worker = node.voter_preference == VoterPreference.WORKER
             if is_less_likely_to_stay and (node.machine == own.machine or is_worker):
                 return False
-            return self._uptimes.probation_left_s(now, node.name, voter_records) <= self._settings.together_s
+            left_s = self._uptimes.probation_left_s(now, node.name, voter_records, listed_at.get(node.name, inf))
+            return left_s <= self._settings.together_s
 
         return [node.name for node in others if voter_records.may_vote(node) and is_trusted(node)]
 
@@ -703,14 +708,14 @@ class _Uptimes:
         del self._voter_last_up_at[name]
         self._downtime_s.pop(name, None)
 
-    def probation_left_s(self, now: float, name: str, voter_records: VoterRecords) -> float:
+    def probation_left_s(self, now: float, name: str, voter_records: VoterRecords, listed_at: float = inf) -> float:
         """Return the rest of a node's probation.
 
         Nodes that start together probably belong to one deployment, whereas a latecomer may be a script. So a node that
         appears 3 s after this one has a probation of 3 s, and one that appears an hour later has the maximum,
         ``stay_s``. For a former voter, the probation is a fraction of its downtime.
         """
-        since = self.up_since[name]
+        since = min(self.up_since[name], listed_at)
         needed_s = since - (self._began_at or 0.0)
         if name in voter_records.past_voters:
             needed_s = self._downtime_s.get(name, needed_s) / PROBATION_DIVISOR

@@ -171,7 +171,7 @@ class StrongClient(StrongStore):
 
     @property
     def has_enough_voters(self) -> bool:
-        return self._quorum_monitor.has_enough_voters
+        return self._quorum_monitor.is_majority_running
 
     def is_on_voting_machine(self, node_id: str) -> bool:
         hosts = map(self._host_of, self._quorum_monitor.possible_voters())
