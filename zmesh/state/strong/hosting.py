@@ -146,6 +146,12 @@ class HostingRules:
             node_id != self._own and node_id in self._placement.current.nodes for node_id in self._home.storage_by_node
         )
 
+    def is_locked_by_sibling(self, name: str) -> bool:
+        """Whether the replica's lock was last taken by another node. This shows sooner than that node's record."""
+        storage = self._home.storage_by_node.get(name)
+        holder = None if storage is None else storage.lock_holder()
+        return holder is not None and holder.node_id != self._own
+
     def is_stored(self, name: str) -> bool:
         """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
         own = self._placement.current.nodes.get(self._own)
@@ -609,10 +615,14 @@ class ReplicaHost:
         self.is_leaving = False
         self._changed()
 
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this node has locked a voter's replica, and is still opening its file."""
+        voters = self._quorum_monitor.voters
+        return any(name in voters and hosted.lifecycle.is_opening for name, hosted in self.hosted.items())
+
     def is_run_elsewhere(self, member: str) -> bool:
-        """Whether another node has opened the replica ``member``."""
-        is_open = any(record.node_id == member for record in self.placement.member_records())
-        return is_open and self.host_of(member) != self._own
+        return any(host != self._own for host in self.placement.hosts.get(member, ()))
 
     async def close(self) -> None:
         """Close and unlock the replicas' files. A file that fails to close stays locked until the process ends."""

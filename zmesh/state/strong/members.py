@@ -78,8 +78,10 @@ GIVE_UP_STEP_S: Final = 0.02
 # A leaving voter first waits for two heartbeats. Nodes that are being stopped at the same time can then announce that
 # they do not want the vote.
 OTHER_SHUTDOWNS_WAIT_S: Final = 0.5
-# A leaving voter waits this long to see a sibling run its replica. The sibling may be blocked, or the file large.
-TAKE_OVER_S: Final = 1.0
+# A leaving voter waits this long before it releases its replica to a sibling, since the machine may be shutting down.
+MACHINE_SHUTDOWN_WAIT_S: Final = 0.2
+# It then waits at most this long for the sibling to take the lock, because the sibling may be blocked.
+TAKE_OVER_S: Final = 0.8
 # A node that may not hold the store asks at this interval whether the group still needs it.
 ERASE_S: Final = 1.0
 # If that node still has its replica after this time, it reports an incident, whose source is ``STRONG_STORE``.
@@ -474,6 +476,8 @@ class GroupDeparture:
         self._client = client
         self._least_wait_s = least_wait_s
         self._clock = clock
+        # This node ran that voter when its shutdown began.
+        self._former_member = ""
 
     async def leave(self) -> bool:
         """Stop running replicas. Returns whether the store may continue without this node.
@@ -484,10 +488,17 @@ class GroupDeparture:
         The *electorate* is all voters, both old and new during a change. *Siblings* are other nodes that use the same
         zmesh home directory.
         """
+        wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                # The sibling that has left a replica to this node relies on it from the moment that it took the lock.
+                while self._host.is_taking_over:  # noqa: ASYNC110 - a thread opens the file
+                    await asyncio.sleep(GIVE_UP_STEP_S)
+
         replica = self._host.replica
         member = self._host.primary_name
         if replica is not None and member in replica.status().configuration.electorate:
-            wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
+            self._former_member = member
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
                     is_taken_over = await self._pass_to_sibling(member)
@@ -501,30 +512,38 @@ class GroupDeparture:
         await self._host.leave()
         return not is_sole_voter
 
+    def reconcile(self) -> None:
+        """Once a sibling runs the voter that this node has left, keep that sibling from counting on this node in turn.
+
+        Any earlier, the leader would take this node's refusal for the voter's, and remove the vote.
+        """
+        if self._former_member and self._host.is_leaving and self._host.is_run_elsewhere(self._former_member):
+            self._former_member = ""
+            self._announcer.decline_vote()
+
     async def _pass_to_sibling(self, member: str) -> bool:
         """Let another node of this machine take over the member's replica. Returns False if this node still runs it.
 
         The sibling may begin its own shutdown at any moment, and then takes nothing over. So if another machine could
-        get the vote instead, this node stays until the sibling runs the replica, and otherwise runs it again itself.
+        get the vote instead, this node stays until the sibling has the lock, and otherwise runs the replica again.
         """
         rules = self._host.rules
         if rules.has_replacement_host(member) and self._selector.successors():
-            # Wait briefly, because the whole machine may be shutting down.
-            await asyncio.sleep(OTHER_SHUTDOWNS_WAIT_S)
+            await asyncio.sleep(MACHINE_SHUTDOWN_WAIT_S)
         if not (rules.has_replacement_host(member) and self._selector.successors()):
             return rules.has_replacement_host(member)
 
         await self._host.leave()
         deadline = self._clock() + TAKE_OVER_S
-        while not self._host.is_run_elsewhere(member) and self._clock() < deadline:
-            if self._host.replica is not None:
-                return False
+        while self._host.replica is None:
+            if rules.is_locked_by_sibling(member):
+                return True
             if not rules.has_replacement_host(member):
                 self._host.stay()
+            elif self._host.is_leaving and self._clock() >= deadline:
+                return True
             await asyncio.sleep(GIVE_UP_STEP_S)
-        # The sibling must not count on this node in turn.
-        self._announcer.decline_vote()
-        return True
+        return False
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
