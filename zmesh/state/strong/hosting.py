@@ -619,7 +619,7 @@ class ReplicaHost:
     def is_taking_over(self) -> bool:
         """Whether this node has locked a voter's replica, and is still opening its file."""
         voters = self._quorum_monitor.voters
-        return any(name in voters and hosted.lifecycle.is_opening for name, hosted in self.hosted.items())
+        return any(name in voters and hosted.lifecycle.is_starting for name, hosted in self.hosted.items())
 
     def is_run_elsewhere(self, member: str) -> bool:
         return any(host != self._own for host in self.placement.hosts.get(member, ()))

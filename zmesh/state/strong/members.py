@@ -40,13 +40,13 @@ from zmesh.state.protocol.kv_codec import (
     encode_command,
     encode_strong,
 )
-from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
+from zmesh.state.protocol.kv_store import KeyValue, Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft.leader import ChangeResult
 from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
-from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaSettings
 from zmesh.state.strong.store import StrongStatus
@@ -327,19 +327,29 @@ class MemberSelector:
         """The nodes that could hold the store without this one."""
         return [node.name for node in self.available() if self._host.host_of(node.name) != self._own]
 
-    def trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
-        """Return the nodes to which this one may leave its vote at shutdown."""
+    def trusted_successors(self, replica: RaftReplica, voters: Sequence[str], leaving: Sequence[str]) -> list[str]:
+        """Return the nodes to which this one may leave its vote at shutdown. The members in ``leaving`` stop too."""
         available = self.available()
         successors = self.successors()
         own_member = self._own_member(available)
         others = [node for node in available if node.name in successors]
-        # A node that shuts down declines the vote, but a sibling that stays is about to take over its replica.
-        declining = {machine_of(node.name) for node in others if node.voter_preference == VoterPreference.NO_VOTE}
-        heirs = (node for node in self.eligible_nodes() if machine_of(node.name) in declining)
-        others += [node for node in heirs if node not in available and self._host.host_of(node.name) != self._own]
+        # If a sibling takes this node's replica over, the vote is not lost, and so need not wait for another takeover.
+        if not self._host.rules.other_hosts(own_member.name):
+            others += self._next_hosts(others, leaving)
         listed_at = {node.name: self._placement.listed_at(self._host.host_of(node.name)) for node in others}
         records = _voter_records_in(replica)
-        return self._planner.trusted_successors(self._clock(), own_member, others, voters, records, listed_at)
+        trusted = self._planner.trusted_successors(self._clock(), own_member, others, voters, records, listed_at)
+        return [name for name in trusted if name not in leaving]
+
+    def _next_hosts(self, candidates: Sequence[AvailableNode], leaving: Sequence[str]) -> list[AvailableNode]:
+        """The siblings of those ``candidates`` that shut down. One of them is about to take the replica over."""
+        machines = {
+            machine_of(node.name)
+            for node in candidates
+            if node.name in leaving or node.voter_preference == VoterPreference.NO_VOTE
+        }
+        names = {node.name for node in candidates}
+        return [node for node in self.eligible_nodes() if machine_of(node.name) in machines and node.name not in names]
 
     def _own_member(self, available: Sequence[AvailableNode]) -> AvailableNode:
         """Describe the member that this node runs. If ``available`` omits it, this node's record stands in for it."""
@@ -383,6 +393,9 @@ class MemberSelector:
             *self._host.members_to_remove,
             *(node.name for node in available if not self._may_hold(node.name)),
         ]
+        if must_leave:
+            # The votes must not pass to a member that is shutting down too. It may already have stopped its replica.
+            must_leave += _leaving_members(_items_in(replica, LEAVING_PREFIX), self._placement.current)
         plan = self._planner.plan_next(
             now, status.configuration, available, is_ready, must_leave, voter_records, successors
         )
@@ -561,11 +574,11 @@ class GroupDeparture:
 
         promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
-            leaving = [member, *await self._leaving_members(wait_s)]
+            announcements, _ = await self._client.items(LEAVING_PREFIX, wait_s)
+            leaving = [member, *_leaving_members(announcements, self._host.placement)]
             if self._host.replica is not replica:
                 return  # A sibling has started meanwhile, and takes the vote over with the replica.
-            trusted = self._selector.trusted_successors(replica, voters)
-            successors = [name for name in trusted if name not in leaving]
+            successors = self._selector.trusted_successors(replica, voters, leaving)
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
             staying_voters = [name for name in successors if name in voters]
             if not successors or len(staying_voters) > len(voters) // 2:
@@ -576,31 +589,20 @@ class GroupDeparture:
                 # The node that would get the vote may be shutting down too, and needs time to decline it.
                 await asyncio.sleep(promote_at - self._clock())
             else:
-                self._request_removal(replica, member, leaving, successors)
+                self._request_removal(replica, member, successors)
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
 
-    def _request_removal(self, replica: RaftReplica, member: str, leaving: list[str], successors: list[str]) -> None:
-        """Report leaving members as damaged, because the protocol has no request to leave.
+    def _request_removal(self, replica: RaftReplica, member: str, successors: list[str]) -> None:
+        """Report the leaving member as damaged, because the protocol has no request to leave.
 
         The leader removes a damaged member as soon as the others can vote.
         """
         if replica.is_leader:
-            self._host.members_to_remove.update(dict.fromkeys(leaving))
+            self._host.members_to_remove[member] = None
             self._selector.change_members(self._clock(), replica, successors)
         elif leader := replica.status().leader:
             self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
-
-    async def _leaving_members(self, wait_s: float) -> list[str]:
-        """The members that have announced their shutdown, and whose host has not changed or restarted since."""
-        items, _ = await self._client.items(LEAVING_PREFIX, wait_s)
-        announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
-        for record in self._host.placement.member_records():
-            # Earlier versions announce no incarnation.
-            incarnation = announced.get(record.node_id) or b""
-            if incarnation.isdigit() and int(incarnation) != record.incarnation:
-                del announced[record.node_id]
-        return list(announced)
 
 
 class ForbiddenReplicaEraser:
@@ -687,6 +689,21 @@ def _is_worker(record: NodeRecord) -> bool:
     return record.voter_preference == VoterPreference.NO_VOTE and is_worker_node(record.node_id)
 
 
+def _items_in(replica: RaftReplica, prefix: str) -> Sequence[KeyValue]:
+    (found,) = replica.store.read((Range(prefix),)).answers
+    return found.items if isinstance(found, ReadResult) else ()
+
+
+def _leaving_members(announcements: Sequence[KeyValue], placement: ReplicaPlacement) -> list[str]:
+    """The members that have announced their shutdown, and whose host has not changed or restarted since."""
+    announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in announcements}
+    for record in placement.member_records():
+        # Earlier versions announce no incarnation.
+        incarnation = announced.get(record.node_id) or b""
+        if incarnation.isdigit() and int(incarnation) != record.incarnation:
+            del announced[record.node_id]
+    return list(announced)
+
+
 def _voter_records_in(replica: RaftReplica) -> VoterRecords:
-    (found,) = replica.store.read((Range(VOTERS_PREFIX),)).answers
-    return VoterRecords.of(found.items if isinstance(found, ReadResult) else ())
+    return VoterRecords.of(_items_in(replica, VOTERS_PREFIX))

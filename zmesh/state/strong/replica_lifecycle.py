@@ -213,6 +213,11 @@ class ReplicaLifecycle:
         return self._file is None and self._has_file_task
 
     @property
+    def is_starting(self) -> bool:
+        """Whether the replica may be about to run. That takes a little longer than opening its file."""
+        return self.replica is None and self._has_file_task
+
+    @property
     def is_vacant(self) -> bool:
         """Whether the member has no files, and none are being created."""
         return self._file is None and self._may_start_file_task and not self._storage.exists()
