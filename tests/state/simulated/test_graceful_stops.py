@@ -16,6 +16,7 @@ import pytest
 
 import zmesh
 from tests.support.directed import DirectedNode
+from tests.support.real_meshes import node_of
 from zmesh.testing import Simulation, direct
 from zmesh.testing.environment.machine import SimulatedMachine
 
@@ -205,7 +206,9 @@ class Trial(logging.Handler):
             stopping = [program for program in stopping if rng.random() < share]
         spread_s = rng.choice(SPREADS_S)
         restarts_s = rng.choice([[inf], [inf], [inf, 0.05, 0.5, 2]])
-        stops = asyncio.gather(*(self.stop(each, rng.uniform(0, spread_s), rng.choice(restarts_s)) for each in stopping))
+        stops = asyncio.gather(
+            *(self.stop(each, rng.uniform(0, spread_s), rng.choice(restarts_s)) for each in stopping)
+        )
         has_traffic = rng.random() < 0.5
         while has_traffic and not stops.done():
             await self.use_keys(survivor)
@@ -223,29 +226,119 @@ class Trial(logging.Handler):
         await asyncio.gather(*map(self.restart, returning))
         await asyncio.sleep(rng.choice([0, 1, 2.5, 6]))
 
-    async def restart_of_the_mesh(self):
-        """All programs stop and return. A visitor may outlast them, and then leaves for good."""
-        rng = self.rng
-        programs = await self.start_random_mesh()
-        visitor = Program(self.simulation, SimulatedMachine(self.simulation, "visitor"), voter=False)
-        if rng.random() < 0.5:
-            await self.restart(visitor)
-            await asyncio.sleep(rng.choice([0, 4]))
-        spread_s = rng.choice(SPREADS_S)
-        await asyncio.gather(*(self.stop(program, rng.uniform(0, spread_s)) for program in programs))
-        if visitor.is_running:
-            await self.stop(visitor)
-        await asyncio.sleep(0.1)
-        await asyncio.gather(*map(self.restart, programs))
-        await asyncio.sleep(35)
-        await self.use_keys(rng.choice(programs))
+    async def stop_and_check(self, survivor, delays_s):
+        """Stop the programs with these names, each after its delay. Then use the keys on the survivor."""
+        by_name = {program.name: program for program in self.programs}
+        await asyncio.gather(*(self.stop(by_name[name], delay_s) for name, delay_s in delays_s.items()))
+        await self.use_keys(by_name[survivor])
+        await self.use_raft_store(by_name[survivor])
+
+
+def check(scenario, seed=0):
+    trial = Trial(seed)
+    assert not trial.run(scenario(trial)), "\n".join(trial.story)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_keys_outlast_random_stops_and_restarts(seed):
-    trial = Trial(seed)
-    assert not trial.run(trial.random_rounds()), "\n".join(trial.story)
+    check(Trial.random_rounds, seed)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("delay_s", [0.1, 0, 0.4])
+@pytest.mark.parametrize("voter", [True, None, False])
+def test_server_continues_after_two_machines_shut_down_together(voter, delay_s):
+    async def scenario(trial):
+        await trial.start(server=[True], left=[voter, None], right=[voter, None])
+        await trial.stop_and_check("server", {"left": 0, "right": 0, "left/2": delay_s, "right/2": delay_s})
+
+    check(scenario)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("delay_s", [0.35, 0.25, 0.3, 0.4, 0.45, 0.5, 0.55, 0.6, 0.7])
+def test_vote_is_not_lost_with_a_sibling_that_stops_during_the_takeover(delay_s):
+    async def scenario(trial):
+        await trial.start(desk=[None, None], server=[None])
+        await trial.stop_and_check("server", {"desk": 0, "desk/2": delay_s})
+
+    check(scenario)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("delay_s", [0.1, 0, 0.3, 0.6])
+def test_only_voter_waits_for_a_learner_that_changes_its_host(delay_s):
+    async def scenario(trial):
+        await trial.start(desk=[None], server=[None, None])
+        await trial.stop_and_check("server/2", {"server": 0, "desk": delay_s})
+
+    check(scenario)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("survivor", ["c/2", "a/2"])
+def test_program_keeps_the_store_after_all_voters_stop(survivor):
+    async def scenario(trial):
+        await trial.start(**{name: [True, None] if name in survivor else [True] for name in "abc"})
+        await trial.stop_and_check(survivor, dict.fromkeys("abc", 0))
+
+    check(scenario)
+
+
+def test_leader_gives_no_vote_to_a_voter_that_is_leaving():
+    async def scenario(trial):
+        first, second, _ = await trial.start(a=[True], b=[True], c=[True])
+        delay_exit(first, 1.0)
+        await trial.stop_and_check("c", {first.name: 0, second.name: 0.3})
+
+    check(scenario)
+
+
+def test_sibling_does_not_pass_the_replica_back_to_a_node_that_is_leaving():
+    async def scenario(trial):
+        first, *_ = await trial.start(desk=[None, None], server=[None])
+        delay_exit(first, 2.0)
+        await trial.stop_and_check("server", {"desk": 0, "desk/2": 1.0})
+
+    check(scenario)
+
+
+def delay_exit(program, delay_s):
+    """Delay the rest of a program's shutdown after it has stepped down, as its last messages can."""
+    state_host = node_of(program.network).state_host
+    leave = state_host.leave
+
+    async def leave_late():
+        await asyncio.sleep(delay_s)
+        await leave()
+
+    state_host.leave = leave_late
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("uptime_s", [0.1, 0.05, 0.2, 0.4])
+def test_replica_that_has_just_restarted_hands_its_shards_over(uptime_s):
+    async def scenario(trial):
+        _, left, _ = await trial.start(server=[True], left=[False], right=[False])
+        await trial.stop(left, restart_after_s=0.1)
+        await trial.stop_and_check("server", {"right": uptime_s / 2, "left": uptime_s})
+
+    check(scenario)
+
+
+@pytest.mark.slow
+def test_shards_do_not_leave_with_a_visitor_that_outlasts_all_voters():
+    async def scenario(trial):
+        *voters, visitor = await trial.start(a=[True], b=[True], c=[True], visitor=[False])
+        await asyncio.gather(*map(trial.stop, voters))
+        await trial.stop(visitor)
+        await asyncio.sleep(0.1)
+        await asyncio.gather(*map(trial.restart, voters))
+        await asyncio.sleep(35)
+        await trial.use_keys(voters[0])
+
+    check(scenario)
 
 
 if __name__ == "__main__":

@@ -510,6 +510,7 @@ class GroupDeparture:
 
         replica = self._host.replica
         member = self._host.primary_name
+        may_continue = True
         if replica is not None and member in replica.status().configuration.electorate:
             self._former_member = member
             with suppress(NetworkError, TimeoutError):
@@ -517,13 +518,13 @@ class GroupDeparture:
                     is_taken_over = await self._pass_to_sibling(member)
                     replica = self._host.replica
                     if replica is not None and not is_taken_over:
-                        await self._give_up_vote(replica, member, wait_s)
+                        may_continue = await self._give_up_vote(replica, member, wait_s)
         elif replica is not None or self._host.rules.has_siblings:
             # A vote that this node got now would be lost with it.
             self._announcer.decline_vote()
         is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
         await self._host.leave()
-        return not is_sole_voter
+        return may_continue and not is_sole_voter
 
     def reconcile(self) -> None:
         """Once a sibling runs the voter that this node has left, keep that sibling from counting on this node in turn.
@@ -558,8 +559,10 @@ class GroupDeparture:
             await asyncio.sleep(GIVE_UP_STEP_S)
         return False
 
-    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
+    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> bool:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
+
+        Returns False if no node can take the vote, so that the store stops with this node.
 
         Several voters may shut down at once. So each announces its shutdown in the store, and does not count on the
         others that have done so. For example, of the voters a, b and c, a alone may simply stop. If b is leaving too,
@@ -567,7 +570,7 @@ class GroupDeparture:
         """
         voters = list(replica.status().configuration.electorate)
         if not self._selector.successors():
-            return
+            return False
         if len(voters) > 1:
             incarnation = str(self._incarnation).encode()
             await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
@@ -577,12 +580,12 @@ class GroupDeparture:
             announcements, _ = await self._client.items(LEAVING_PREFIX, wait_s)
             leaving = [member, *_leaving_members(announcements, self._host.placement)]
             if self._host.replica is not replica:
-                return  # A sibling has started meanwhile, and takes the vote over with the replica.
+                return True  # A sibling has started meanwhile, and takes the vote over with the replica.
             successors = self._selector.trusted_successors(replica, voters, leaving)
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
             staying_voters = [name for name in successors if name in voters]
             if not successors or len(staying_voters) > len(voters) // 2:
-                return
+                return bool(successors)
 
             may_promote_node = any(name not in voters for name in successors)
             if may_promote_node and self._clock() < promote_at:
@@ -592,6 +595,7 @@ class GroupDeparture:
                 self._request_removal(replica, member, successors)
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
+        return True
 
     def _request_removal(self, replica: RaftReplica, member: str, successors: list[str]) -> None:
         """Report the leaving member as damaged, because the protocol has no request to leave.
