@@ -180,3 +180,27 @@ async def test_a_released_planner_shrinks_a_large_epoch_without_a_loss(tmp_path:
     finally:
         for machine in machines:
             await machine.kill()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_released_server_continues_after_two_machines_shut_down(tmp_path: Path):
+    server, *workstations = machines = [MachineProgram(tmp_path / name) for name in "abc"]
+    try:
+        async with asyncio.timeout(2 * PATIENCE_S):
+            await server.start(source_of("a731fc87", tmp_path))
+            for machine in workstations:
+                await machine.start(ROOT, join=await server.ask("invite"))
+            await server.wait_for("nodes", 6)
+            await server.ask("write first")
+            await server.wait_for("replicas", [*"abc"])
+            # The end of its input makes a program leave the mesh.
+            await asyncio.gather(*(asyncio.to_thread(machine.process.communicate) for machine in workstations))
+            for machine in workstations:
+                assert machine.process.returncode == 0
+                machine.process = None
+            assert await server.ask("read") == ["first"]
+            assert await server.ask("write second") == ["second"]
+    finally:
+        for machine in machines:
+            await machine.kill()

@@ -87,9 +87,7 @@ class Trial(logging.Handler):
         self.stops_s = []
 
     def emit(self, record):
-        # The search for peers has its own tests.
-        if not record.getMessage().startswith("nobody_found"):
-            self.find(f"warning: {record.getMessage()}")
+        self.find(f"warning: {record.getMessage()}")
 
     def tell(self, event):
         self.story.append(f"{self.simulation.world.now:.2f} {event}")
