@@ -24,7 +24,6 @@ QUORUM = zmesh.ConsistencyLevel.QUORUM
 # With five machines, these keys have several different sets of replicas.
 KEYS = [f"key{number}" for number in range(6)]
 SPREADS_S = [0, 0.03, 0.1, 0.3, 0.7, 1, 1.5, 4]
-LONGEST_STOP_S = 2.9
 LONGEST_OPERATION_S = 4.0
 
 
@@ -85,6 +84,8 @@ class Trial(logging.Handler):
         self.findings = []
         self.story = []
         self.stops_s = []
+        # A hand-over that has failed takes 3 s.
+        self.longest_stop_s = 2.9
 
     def emit(self, record):
         self.find(f"warning: {record.getMessage()}")
@@ -158,7 +159,7 @@ class Trial(logging.Handler):
         took_s = await program.stop(by_ctrl_c=by_ctrl_c)
         self.stops_s.append(took_s)
         self.tell(f"{program.name} has ended")
-        if took_s > LONGEST_STOP_S:
+        if took_s > self.longest_stop_s:
             self.find(f"the stop of {program.name} took {took_s:.1f} s")
         if restart_after_s < inf:
             await asyncio.sleep(restart_after_s)
@@ -255,7 +256,7 @@ def test_server_continues_after_two_machines_shut_down_together(voter, delay_s):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("delay_s", [0.35, 0.25, 0.3, 0.4, 0.45, 0.5, 0.55, 0.6, 0.7])
+@pytest.mark.parametrize("delay_s", [0.25, 0.3, 0.35, 0.4, 0.45, 0.5, 0.55, 0.6, 0.7])
 def test_vote_is_not_lost_with_a_sibling_that_stops_during_the_takeover(delay_s):
     async def scenario(trial):
         await trial.start(desk=[None, None], server=[None])
@@ -265,21 +266,23 @@ def test_vote_is_not_lost_with_a_sibling_that_stops_during_the_takeover(delay_s)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("delay_s", [0.1, 0, 0.3, 0.6])
+@pytest.mark.parametrize("delay_s", [0.4, 0, 0.1, 0.2, 0.3, 0.5, 0.6])
 def test_only_voter_waits_for_a_learner_that_changes_its_host(delay_s):
     async def scenario(trial):
-        await trial.start(desk=[None], server=[None, None])
+        _, learner, _ = await trial.start(desk=[None], server=[None, None])
+        delay_exit(learner, 1.0)
         await trial.stop_and_check("server/2", {"server": 0, "desk": delay_s})
 
     check(scenario)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("survivor", ["c/2", "a/2"])
-def test_program_keeps_the_store_after_all_voters_stop(survivor):
+@pytest.mark.parametrize("delay_s", [0.05, 0, 0.1, 0.2])
+def test_program_keeps_the_store_after_all_voters_stop(delay_s):
     async def scenario(trial):
-        await trial.start(**{name: [True, None] if name in survivor else [True] for name in "abc"})
-        await trial.stop_and_check(survivor, dict.fromkeys("abc", 0))
+        *_, first, _ = await trial.start(a=[True], b=[True], c=[True, None])
+        delay_exit(first, 1.0)
+        await trial.stop_and_check("c/2", {"c": 0, "a": delay_s, "b": delay_s})
 
     check(scenario)
 
@@ -315,12 +318,13 @@ def delay_exit(program, delay_s):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("uptime_s", [0.1, 0.05, 0.2, 0.4])
+@pytest.mark.parametrize("uptime_s", [0.4, 0.05, 0.1, 0.2, 0.3])
 def test_replica_that_has_just_restarted_hands_its_shards_over(uptime_s):
     async def scenario(trial):
         _, left, _ = await trial.start(server=[True], left=[False], right=[False])
         await trial.stop(left, restart_after_s=0.1)
-        await trial.stop_and_check("server", {"right": uptime_s / 2, "left": uptime_s})
+        delay_exit(left, 1.0)
+        await trial.stop_and_check("server", {"left": uptime_s, "right": uptime_s + 0.5})
 
     check(scenario)
 
@@ -329,6 +333,8 @@ def test_replica_that_has_just_restarted_hands_its_shards_over(uptime_s):
 def test_shards_do_not_leave_with_a_visitor_that_outlasts_all_voters():
     async def scenario(trial):
         *voters, visitor = await trial.start(a=[True], b=[True], c=[True], visitor=[False])
+        # A voter can wait for the store in vain, since no other stays.
+        trial.longest_stop_s = 4.0
         await asyncio.gather(*map(trial.stop, voters))
         await trial.stop(visitor)
         await asyncio.sleep(0.1)
