@@ -287,6 +287,18 @@ def test_program_keeps_the_store_after_all_voters_stop(delay_s):
     check(scenario)
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(4))
+def test_votes_do_not_return_to_voters_that_are_still_leaving(seed):
+    async def scenario(trial):
+        *voters, _ = await trial.start(a=[None], b=[None], c=[None], d=[None])
+        for voter in voters:
+            delay_exit(voter, 1.0)
+        await trial.stop_and_check("d", {voter.name: trial.rng.uniform(0, 0.03) for voter in voters})
+
+    check(scenario, seed)
+
+
 def test_leader_gives_no_vote_to_a_voter_that_is_leaving():
     async def scenario(trial):
         first, second, _ = await trial.start(a=[True], b=[True], c=[True])

@@ -393,9 +393,11 @@ class MemberSelector:
             *self._host.members_to_remove,
             *(node.name for node in available if not self._may_hold(node.name)),
         ]
-        if must_leave:
-            # The votes must not pass to a member that is shutting down too. It may already have stopped its replica.
-            must_leave += _leaving_members(_items_in(replica, LEAVING_PREFIX), self._placement.current)
+        # No vote may pass to a member that is shutting down, because it may already have stopped its replica. Such a
+        # member keeps its own vote for its return, unless the voters change anyway.
+        leaving = _leaving_members(_items_in(replica, LEAVING_PREFIX), self._placement.current)
+        is_removal_due = bool(must_leave)
+        must_leave += [name for name in leaving if is_removal_due or name not in status.configuration.electorate]
         plan = self._planner.plan_next(
             now, status.configuration, available, is_ready, must_leave, voter_records, successors
         )
@@ -571,9 +573,8 @@ class GroupDeparture:
         voters = list(replica.status().configuration.electorate)
         if not self._selector.successors():
             return False
-        if len(voters) > 1:
-            incarnation = str(self._incarnation).encode()
-            await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
+        incarnation = str(self._incarnation).encode()
+        await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
 
         promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
