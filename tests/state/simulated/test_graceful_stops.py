@@ -35,6 +35,7 @@ class Program(DirectedNode):
         self.machine = machine
         self.voter = voter
         self.is_running = False
+        self.exit_delay_s = 0.0
 
     async def run(self):
         self._ending = None
@@ -62,7 +63,7 @@ class Program(DirectedNode):
         self._ending = loop.create_future()
         self.call(self._task.cancel if by_ctrl_c else lambda: None)
         await self._ending
-        return loop.time() - began
+        return loop.time() - began - self.exit_delay_s
 
 
 @dataclass
@@ -327,6 +328,7 @@ def delay_exit(program, delay_s):
         await leave()
 
     state_host.leave = leave_late
+    program.exit_delay_s = delay_s
 
 
 @pytest.mark.sweep
