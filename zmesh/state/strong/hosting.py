@@ -159,6 +159,12 @@ class HostingRules:
         """Whether another live node uses the same zmesh home directory as this node."""
         return bool(self._siblings())
 
+    def is_locked_by_sibling(self, name: str) -> bool:
+        """Whether the replica's lock was last taken by another node. This shows sooner than that node's record."""
+        storage = self._home.storage_by_node.get(name)
+        holder = None if storage is None else storage.lock_holder()
+        return holder is not None and holder.node_id != self._own
+
     def is_stored(self, name: str) -> bool:
         """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
         own = self._placement.current.nodes.get(self._own)
@@ -622,6 +628,20 @@ class ReplicaHost:
                 await self._stop_replica(hosted)
         if self._releasing:
             await asyncio.wait(self._releasing.values())
+
+    def stay(self) -> None:
+        """Undo ``leave``, so that the released replicas run here again."""
+        self.is_leaving = False
+        self._changed()
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this node has locked a voter's replica, and is still opening its file."""
+        voters = self._quorum_monitor.voters
+        return any(name in voters and hosted.lifecycle.is_starting for name, hosted in self.hosted.items())
+
+    def is_run_elsewhere(self, member: str) -> bool:
+        return any(host != self._own for host in self.placement.hosts.get(member, ()))
 
     async def close(self) -> None:
         """Close and unlock the replicas' files. A file that fails to close stays locked until the process ends."""

@@ -26,7 +26,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord, RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.registry.registry import Registry
-from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Service
@@ -40,13 +40,13 @@ from zmesh.state.protocol.kv_codec import (
     encode_command,
     encode_strong,
 )
-from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
+from zmesh.state.protocol.kv_store import KeyValue, Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft.leader import ChangeResult
 from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
-from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaSettings
 from zmesh.state.strong.store import StrongStatus
@@ -78,6 +78,10 @@ GIVE_UP_STEP_S: Final = 0.02
 # A leaving voter first waits for two heartbeats. Nodes that are being stopped at the same time can then announce that
 # they do not want the vote.
 OTHER_SHUTDOWNS_WAIT_S: Final = 0.5
+# A leaving voter waits this long before it releases its replica to a sibling, since the machine may be shutting down.
+MACHINE_SHUTDOWN_WAIT_S: Final = 0.2
+# It then waits at most this long for the sibling to take the lock, because the sibling may be blocked.
+TAKE_OVER_S: Final = 0.8
 # A node that may not hold the store asks at this interval whether the group still needs it.
 ERASE_S: Final = 1.0
 # If that node still has its replica after this time, it reports an incident, whose source is ``STRONG_STORE``.
@@ -323,13 +327,29 @@ class MemberSelector:
         """The nodes that could hold the store without this one."""
         return [node.name for node in self.available() if self._host.host_of(node.name) != self._own]
 
-    def trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
-        """Return the nodes to which this one may leave its vote at shutdown."""
+    def trusted_successors(self, replica: RaftReplica, voters: Sequence[str], leaving: Sequence[str]) -> list[str]:
+        """Return the nodes to which this one may leave its vote at shutdown. The members in ``leaving`` stop too."""
         available = self.available()
         successors = self.successors()
         own_member = self._own_member(available)
         others = [node for node in available if node.name in successors]
-        return self._planner.trusted_successors(self._clock(), own_member, others, voters, _voter_records_in(replica))
+        # If a sibling takes this node's replica over, the vote is not lost, and so need not wait for another takeover.
+        if not self._host.rules.other_hosts(own_member.name):
+            others += self._next_hosts(others, leaving)
+        listed_at = {node.name: self._placement.listed_at(self._host.host_of(node.name)) for node in others}
+        records = _voter_records_in(replica)
+        trusted = self._planner.trusted_successors(self._clock(), own_member, others, voters, records, listed_at)
+        return [name for name in trusted if name not in leaving]
+
+    def _next_hosts(self, candidates: Sequence[AvailableNode], leaving: Sequence[str]) -> list[AvailableNode]:
+        """The siblings of those ``candidates`` that shut down. One of them is about to take the replica over."""
+        machines = {
+            machine_of(node.name)
+            for node in candidates
+            if node.name in leaving or node.voter_preference == VoterPreference.NO_VOTE
+        }
+        names = {node.name for node in candidates}
+        return [node for node in self.eligible_nodes() if machine_of(node.name) in machines and node.name not in names]
 
     def _own_member(self, available: Sequence[AvailableNode]) -> AvailableNode:
         """Describe the member that this node runs. If ``available`` omits it, this node's record stands in for it."""
@@ -373,6 +393,11 @@ class MemberSelector:
             *self._host.members_to_remove,
             *(node.name for node in available if not self._may_hold(node.name)),
         ]
+        # No vote may pass to a member that is shutting down, because it may already have stopped its replica. Such a
+        # member keeps its own vote for its return, unless the voters change anyway.
+        leaving = _leaving_members(_items_in(replica, LEAVING_PREFIX), self._placement.current)
+        is_removal_due = bool(must_leave)
+        must_leave += [name for name in leaving if is_removal_due or name not in status.configuration.electorate]
         plan = self._planner.plan_next(
             now, status.configuration, available, is_ready, must_leave, voter_records, successors
         )
@@ -466,9 +491,11 @@ class GroupDeparture:
         self._client = client
         self._least_wait_s = least_wait_s
         self._clock = clock
+        # This node ran that voter when its shutdown began.
+        self._former_member = ""
 
     async def leave(self) -> bool:
-        """Stop running replicas. Returns whether other machines have votes.
+        """Stop running replicas. Returns whether the store may continue without this node.
 
         If no other node of this machine takes over, and the remaining voters would be no majority, the member first
         gives up its vote.
@@ -476,30 +503,68 @@ class GroupDeparture:
         The *electorate* is all voters, both old and new during a change. *Siblings* are other nodes that use the same
         zmesh home directory.
         """
+        wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                # The sibling that has left a replica to this node relies on it from the moment that it took the lock.
+                while self._host.is_taking_over:  # noqa: ASYNC110 - a thread opens the file
+                    await asyncio.sleep(GIVE_UP_STEP_S)
+
         replica = self._host.replica
         member = self._host.primary_name
+        may_continue = True
         if replica is not None and member in replica.status().configuration.electorate:
-            wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
+            self._former_member = member
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    if not await self._will_be_taken_over(member):
-                        await self._give_up_vote(replica, member, wait_s)
+                    is_taken_over = await self._pass_to_sibling(member)
+                    replica = self._host.replica
+                    if replica is not None and not is_taken_over:
+                        may_continue = await self._give_up_vote(replica, member, wait_s)
         elif replica is not None or self._host.rules.has_siblings:
             # A vote that this node got now would be lost with it.
             self._announcer.decline_vote()
         is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
         await self._host.leave()
-        return not is_sole_voter
+        return may_continue and not is_sole_voter
 
-    async def _will_be_taken_over(self, member: str) -> bool:
-        """Whether another node of this machine will take over the member's replica."""
-        if self._host.rules.has_replacement_host(member) and self._selector.successors():
-            # Wait briefly, because the whole machine may be shutting down.
-            await asyncio.sleep(OTHER_SHUTDOWNS_WAIT_S)
-        return self._host.rules.has_replacement_host(member)
+    def reconcile(self) -> None:
+        """Once a sibling runs the voter that this node has left, keep that sibling from counting on this node in turn.
 
-    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
+        Any earlier, the leader would take this node's refusal for the voter's, and remove the vote.
+        """
+        if self._former_member and self._host.is_leaving and self._host.is_run_elsewhere(self._former_member):
+            self._former_member = ""
+            self._announcer.decline_vote()
+
+    async def _pass_to_sibling(self, member: str) -> bool:
+        """Let another node of this machine take over the member's replica. Returns False if this node still runs it.
+
+        The sibling may begin its own shutdown at any moment, and then takes nothing over. So if another machine could
+        get the vote instead, this node stays until the sibling has the lock, and otherwise runs the replica again.
+        """
+        rules = self._host.rules
+        if rules.has_replacement_host(member) and self._selector.successors():
+            await asyncio.sleep(MACHINE_SHUTDOWN_WAIT_S)
+        if not (rules.has_replacement_host(member) and self._selector.successors()):
+            return rules.has_replacement_host(member)
+
+        await self._host.leave()
+        deadline = self._clock() + TAKE_OVER_S
+        while self._host.replica is None:
+            if rules.is_locked_by_sibling(member):
+                return True
+            if not rules.has_replacement_host(member):
+                self._host.stay()
+            elif self._host.is_leaving and self._clock() >= deadline:
+                return True
+            await asyncio.sleep(GIVE_UP_STEP_S)
+        return False
+
+    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> bool:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
+
+        Returns False if no node can take the vote, so that the store stops with this node.
 
         Several voters may shut down at once. So each announces its shutdown in the store, and does not count on the
         others that have done so. For example, of the voters a, b and c, a alone may simply stop. If b is leaving too,
@@ -507,53 +572,42 @@ class GroupDeparture:
         """
         voters = list(replica.status().configuration.electorate)
         if not self._selector.successors():
-            return
-        if len(voters) > 1:
-            incarnation = str(self._incarnation).encode()
-            await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
+            return False
+        incarnation = str(self._incarnation).encode()
+        await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
 
         promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
-            leaving = [member, *await self._leaving_members(wait_s)]
+            announcements, _ = await self._client.items(LEAVING_PREFIX, wait_s)
+            leaving = [member, *_leaving_members(announcements, self._host.placement)]
             if self._host.replica is not replica:
-                return  # A sibling has started meanwhile, and takes the vote over with the replica.
-            trusted = self._selector.trusted_successors(replica, voters)
-            successors = [name for name in trusted if name not in leaving]
+                return True  # A sibling has started meanwhile, and takes the vote over with the replica.
+            successors = self._selector.trusted_successors(replica, voters, leaving)
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
             staying_voters = [name for name in successors if name in voters]
             if not successors or len(staying_voters) > len(voters) // 2:
-                return
+                return bool(successors)
 
             may_promote_node = any(name not in voters for name in successors)
             if may_promote_node and self._clock() < promote_at:
                 # The node that would get the vote may be shutting down too, and needs time to decline it.
                 await asyncio.sleep(promote_at - self._clock())
             else:
-                self._request_removal(replica, member, leaving, successors)
+                self._request_removal(replica, member, successors)
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
+        return True
 
-    def _request_removal(self, replica: RaftReplica, member: str, leaving: list[str], successors: list[str]) -> None:
-        """Report leaving members as damaged, because the protocol has no request to leave.
+    def _request_removal(self, replica: RaftReplica, member: str, successors: list[str]) -> None:
+        """Report the leaving member as damaged, because the protocol has no request to leave.
 
         The leader removes a damaged member as soon as the others can vote.
         """
         if replica.is_leader:
-            self._host.members_to_remove.update(dict.fromkeys(leaving))
+            self._host.members_to_remove[member] = None
             self._selector.change_members(self._clock(), replica, successors)
         elif leader := replica.status().leader:
             self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
-
-    async def _leaving_members(self, wait_s: float) -> list[str]:
-        """The members that have announced their shutdown, and have not restarted since."""
-        items, _ = await self._client.items(LEAVING_PREFIX, wait_s)
-        announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
-        for record in self._host.placement.member_records():
-            # Earlier versions announce no incarnation.
-            incarnation = announced.get(record.node_id) or b""
-            if incarnation.isdigit() and int(incarnation) < record.incarnation:
-                del announced[record.node_id]
-        return list(announced)
 
 
 class ForbiddenReplicaEraser:
@@ -640,6 +694,21 @@ def _is_worker(record: NodeRecord) -> bool:
     return record.voter_preference == VoterPreference.NO_VOTE and is_worker_node(record.node_id)
 
 
+def _items_in(replica: RaftReplica, prefix: str) -> Sequence[KeyValue]:
+    (found,) = replica.store.read((Range(prefix),)).answers
+    return found.items if isinstance(found, ReadResult) else ()
+
+
+def _leaving_members(announcements: Sequence[KeyValue], placement: ReplicaPlacement) -> list[str]:
+    """The members that have announced their shutdown, and whose host has not changed or restarted since."""
+    announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in announcements}
+    for record in placement.member_records():
+        # Earlier versions announce no incarnation.
+        incarnation = announced.get(record.node_id) or b""
+        if incarnation.isdigit() and int(incarnation) != record.incarnation:
+            del announced[record.node_id]
+    return list(announced)
+
+
 def _voter_records_in(replica: RaftReplica) -> VoterRecords:
-    (found,) = replica.store.read((Range(VOTERS_PREFIX),)).answers
-    return VoterRecords.of(found.items if isinstance(found, ReadResult) else ())
+    return VoterRecords.of(_items_in(replica, VOTERS_PREFIX))
