@@ -446,12 +446,6 @@ class QuorumMonitor:
         announced = (record.voters for record in self._placement.current.member_records())
         return set(self.voters).union(*announced)
 
-    @property
-    def is_majority_running(self) -> bool:
-        """Whether most voters have a host now. Unlike ``has_majority``, this gives a missing voter no time."""
-        voters = self.voters_or_members
-        return sum(name in self._placement.current.hosts for name in voters) > len(voters) // 2
-
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, or another one runs the replica with its name."""
         placement = self._placement.current
