@@ -139,8 +139,12 @@ class Linger:
             return False
         if not link.is_reachable:
             return link.awaits_connection(now - CONNECTING_S)
-        oldest_sent_at = link.sending.held[0].committed_at if link.sending.held else called_at
-        return now < max(self._began_at, link.sending.acked_at, oldest_sent_at) + self._timeout_s
+        session = link.sending
+        if not session.held and session.room_bytes <= 0:
+            # A reply waits for credit, and so for the peer's handlers. Other records that pass are no progress.
+            return now < self._began_at + self._timeout_s
+        oldest_sent_at = session.held[0].committed_at if session.held else called_at
+        return now < max(self._began_at, session.acked_at, oldest_sent_at) + self._timeout_s
 
     def _are_events_sending(self) -> bool:
         now = self._clock()

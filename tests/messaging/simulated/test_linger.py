@@ -236,3 +236,36 @@ async def test_a_frozen_peer_gets_five_seconds(mesh):
     with mesh.paused("server"):
         await pair.send([1])
         assert await stop(pair.script) == pytest.approx(5, abs=0.6)
+
+
+@directed
+async def test_a_reply_that_waits_for_the_callers_handlers_does_not_prolong_the_exit(mesh):
+    server = await mesh.node("server")
+    caller = await mesh.node("caller")
+    asked = asyncio.Queue()
+
+    async def reply(_message):
+        return await asked.get()
+
+    agent = await server.agent(2, handler=reply)
+    unread = await caller.agent(1)
+    request = caller.call(unread.request, 2, b"", timeout_s=100, wait_for_ready=True)
+    await asyncio.sleep(1)
+    link = node_of(server.network).plane.links.get("caller")
+
+    async def ping():
+        while True:
+            await link.flush_control_messages()
+            await asyncio.sleep(0.5)
+
+    # The caller reads none of these messages, which use up the link's credit.
+    readers = [await caller.agent() for _ in range(20)]
+    await asyncio.sleep(1)
+    sends = [server.call(agent.send, reader.agent_id, bytes(1_000_000)) for reader in readers * 2]
+    await asyncio.sleep(1)
+    await server.call(asked.put_nowait, bytes(8_000_000))
+    pinging = server.call(ping)
+    await asyncio.sleep(1)
+    assert link.answers.deferred
+    assert await stop(server) < 7
+    await asyncio.gather(request, pinging, *sends, return_exceptions=True)
