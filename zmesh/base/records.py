@@ -517,6 +517,10 @@ def relays_of(contact: Contact) -> list[RelayAddress]:
 # -- changes of the membership -----------------------------------------------------------------------------------------
 
 
+# This is the reason of a SUSPECTED event if the node's port refuses connections.
+PROCESS_EXITED: Final = "its process has exited"
+
+
 class MemberEventKind(enum.Enum):
     """A change of a member's state."""
 

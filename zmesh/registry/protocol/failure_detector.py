@@ -25,7 +25,7 @@ from math import nextafter
 from typing import Final
 
 from zmesh.base.config import HeartbeatTimings, MembershipSettings
-from zmesh.base.records import AccusationReason, Alive, Contact, Left, MemberEventKind
+from zmesh.base.records import PROCESS_EXITED, AccusationReason, Alive, Contact, Left, MemberEventKind
 from zmesh.registry.protocol.join_batching import NEWCOMER_S
 from zmesh.registry.protocol.messages import (
     Heartbeat,
@@ -496,7 +496,7 @@ class FailureDetector:
         if not neighbour.has_emitted_suspected:
             neighbour.has_emitted_suspected = True
             if neighbour.probe_outcome is ProbeOutcome.REFUSED:
-                reason = "its process has exited"
+                reason = PROCESS_EXITED
             elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
                 reason = "other nodes receive no heartbeats from it"
             else:
