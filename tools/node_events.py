@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import zmesh
 from zmesh.base.model import AgentMessage, MeshStatus, is_builtin, is_store_node, show_count
+from zmesh.base.records import PROCESS_EXITED
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import (
     RELAYS,
@@ -95,6 +96,9 @@ def _level_of(event: RegistryEvent, *, shows_agents: bool) -> int:
         return logging.DEBUG
     if event.agent is not None:
         return logging.INFO if shows_agents else logging.DEBUG
+    if event.kind is zmesh.RegistryEventKind.NODE_SUSPECTED and event.reason == PROCESS_EXITED:
+        # The port of a leaving node can close before its last message is read. The next event tells how it has ended.
+        return logging.INFO
     is_failure = event.kind in (zmesh.RegistryEventKind.NODE_SUSPECTED, zmesh.RegistryEventKind.NODE_DIED)
     return logging.WARNING if is_failure else logging.INFO
 

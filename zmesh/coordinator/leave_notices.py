@@ -55,10 +55,11 @@ class LeaveNotices:
     def send(self) -> None:
         """Tell the peers that have a link to this node, and from now on those that open one.
 
-        Does nothing if no sender could choose one of this node's agents, or wait for its next process.
+        Does nothing if no sender could choose one of this node's agents, or wait for its next process, and
+        nothing on a second call.
         """
         agents = self._registry.agents_of(self._runtime.node_id).values()
-        if not any(agent.has_fixed_id or agent.capabilities or agent.queues for agent in agents):
+        if self._is_sending or not any(agent.has_fixed_id or agent.capabilities or agent.queues for agent in agents):
             return
         self._is_sending = True
         self._mark_leaving(self._runtime.node_id, self._runtime.incarnation)

@@ -655,6 +655,9 @@ class Node:
         if ending is Ending.SUPERVISED:
             self.limit_exit(is_hurried=False)
         if is_terminating() and not (self.config.client or self.home.is_revived):
+            if not self.plane.mailboxes.is_any_served(leaving):
+                # SIGTERM has cancelled the ``async for`` loops, so messages that arrive from now on would be lost.
+                self._leave_notices.send()
             await self.finish_running_work()
 
         await self._stop_getting_work(ending)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -11,7 +12,9 @@ from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from tests.support.stops import ENDINGS, as_zmesh_node, by_ctrl_c, normally, stop
 from zmesh import AgentMessage, Capability
+from zmesh.base.process.loop import Termination
 from zmesh.testing import Rule
+from zmesh.tools.node_events import _level_of
 
 ROBOT = 2
 WORK = Capability("work")
@@ -455,3 +458,62 @@ async def test_a_subscriber_reports_the_backlog_that_it_had_at_its_end(mesh, cap
     await stop(script)
     await traffic.end()
     assert "(agent_closed)" in caplog.text
+
+
+@pytest.mark.parametrize("reader", ["main", "cancelled task", "running task", "busy task", "handler"])
+@directed
+async def test_after_sigterm_only_a_program_that_still_reads_gets_messages_in_its_grace_period(mesh, reader):
+    desk = await mesh.node("desk")
+    robot = await mesh.node("robot")
+    controller = await desk.agent(1)
+    handler = Handler(0.005 if reader == "busy task" else 0)
+    agent = await robot.agent(ROBOT, handler=handler if reader == "handler" else None)
+
+    async def read():
+        async for message in agent:
+            await handler(message)
+
+    async def main():
+        termination = Termination()
+        termination.install()
+        asyncio.get_running_loop().call_later(1.0023, termination.on_signal, asyncio.current_task())
+        task = asyncio.create_task(read()) if reader.endswith("task") else None
+        with suppress(asyncio.CancelledError):
+            await (read() if reader == "main" else asyncio.sleep(100))
+        if reader == "cancelled task":
+            task.cancel()
+            await asyncio.wait([task])
+        got_before = len(handler.got)
+        await robot.network.leave_network()
+        return len(handler.got) - got_before
+
+    traffic = Traffic(desk, partial(controller.send, ROBOT, wait_for_ready=True))
+    got_in_grace_period = await robot.call(main)
+    await stop(robot)
+    await robot.start()
+    await robot.agent(ROBOT, handler=handler)
+    await traffic.end()
+    assert (got_in_grace_period > 30) is (reader not in ("main", "cancelled task"))
+    assert len(traffic.accepted) - len(handler.got) <= 1
+
+
+@pytest.mark.parametrize(("fault", "first_level"), [("kill", logging.INFO), ("power_off", logging.WARNING)])
+@directed
+async def test_zmesh_node_warns_of_a_closed_port_only_once_the_node_has_failed_to_say_goodbye(mesh, fault, first_level):
+    desk = await mesh.node("desk")
+    await mesh.node("robot")
+    await mesh.node("laptop")
+
+    async def levels():
+        found = []
+        async for event in desk.network.registry.watch():
+            if event.kind in (zmesh.RegistryEventKind.NODE_SUSPECTED, zmesh.RegistryEventKind.NODE_DIED):
+                found.append(_level_of(event, shows_agents=False))
+            if event.kind is zmesh.RegistryEventKind.NODE_DIED:
+                return found
+        return found
+
+    watching = desk.call(levels)
+    await asyncio.sleep(2)
+    getattr(mesh, fault)("robot")
+    assert await watching == [first_level, logging.WARNING]

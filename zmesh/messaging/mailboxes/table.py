@@ -89,6 +89,10 @@ class Mailboxes(dict[int, Mailbox]):
         )
         return mailbox
 
+    def is_any_served(self, leaving: asyncio.Task[Any] | None) -> bool:
+        """Whether any agent has a handler, or is read by another task than ``leaving``."""
+        return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
+
     async def pause_once_blocked(self, limit_s: float) -> None:
         """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break.
 
