@@ -11,6 +11,7 @@ from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
 from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
 from zmesh.state.weak.placement_epochs import EpochTracker
+from zmesh.state.weak.replicator import Replicator
 from zmesh.testing.environment.machine import SimulatedMachine
 
 QUORUM = ConsistencyLevel.QUORUM
@@ -564,6 +565,57 @@ async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_ope
 @directed
 async def test_first_read_is_right_if_a_sibling_knows_the_epoch_first(mesh, monkeypatch):
     assert await first_reads_of_two_programs(mesh, monkeypatch, LateEpochTracker, 0) == [b"done", b"done"]
+
+
+class HoldingReplicator(Replicator):
+    """Holds the messages of the node desk until ``release``."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.held = []
+
+    def receive(self, node_id, payload):
+        if node_id == "desk" and self.held is not None:
+            self.held.append(payload)
+        else:
+            super().receive(node_id, payload)
+
+    def release(self):
+        held = self.held
+        self.held = None
+        for payload in held:
+            self.receive("desk", payload)
+
+
+@directed
+async def test_first_read_waits_for_a_replica_after_its_merge_of_an_old_copy_is_forgotten(mesh, monkeypatch):
+    desk = SimulatedMachine(mesh, "desk")
+    replica, *others = [await start(mesh, desk) for _ in range(3)]
+    await replica.put("owner", b"desk", QUORUM)
+    await replica.put("plan", b"open")
+    await asyncio.sleep(3)
+    for program in others:
+        await program.stop()
+    await replica.put("plan", b"done")
+
+    async def lose_write(*_arguments):
+        return False
+
+    # No new epoch begins, so desk stays the only replica.
+    monkeypatch.setattr(EpochTracker, "write", lose_write)
+    monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", LateEpochTracker)
+    monkeypatch.setattr("zmesh.state.weak.store.Replicator", HoldingReplicator)
+    reader, sibling = await asyncio.gather(start(mesh, desk), start(mesh, desk))
+    weak = node_of(reader.network).state_host.weak
+    use = weak.use_of("plan")
+    reading = asyncio.ensure_future(reader.get("plan"))
+    await reader.call(weak.wait_until_machine_has_shared)
+    assert list(weak.copies[use.number].synchronised) == [sibling.name]
+    sibling.host.kill()
+    await mesh.until(lambda: not weak.copies[use.number].synchronised, 5)
+    await asyncio.sleep(0.5)
+    await reader.call(weak.replicator.release)
+    assert await reading == b"done"
 
 
 ROOMS = range(8)
