@@ -375,7 +375,8 @@ def test_the_status_names_the_successor_after_an_interrupted_handover_of_a_vote(
                 voters.extend(voter.node_id for voter in (await network.state.strong_status()).voters)
 
     async def scenario(simulation: Simulation) -> None:
-        await asyncio.sleep(5.0)
+        # By then, n1 has stored the voter's announcement of its shutdown, and the voters have yet to change.
+        await asyncio.sleep(5.3)
         simulation.host("n1").disk.conditions.sync_s = 30.0  # it answers until it must store the change of the voters
         await asyncio.sleep(15.0)
         simulation.restart("n0")
