@@ -38,6 +38,12 @@ class WatchedCheck:
         self.due = self.check(now)
         return self.due
 
+    def is_polled_retry_due(self, now: float) -> bool:
+        """Whether a request to create the store became due since the last call. That needs no event, and is polled."""
+        if self.name != "StrongService.handle_timeout":
+            return False
+        return self.not_before < self.check.__self__._founder._next_request_at <= now < self.due < inf
+
 
 class VerifiedTimers(Timers):
     """Before each firing that follows an event, also calls the checks that the event has not woken."""
@@ -74,6 +80,7 @@ class VerifiedTimers(Timers):
     def verify(self, each: WatchedCheck, now: float) -> None:
         """Work shows in that it sends, which wakes the timers, or that it schedules a callback or resumes a task."""
         woken = self.woken
+        may_have_work = each.is_polled_retry_due(now)
         scheduled = []
         call_soon = self.loop.call_soon
         self.loop.call_soon = lambda *given, **options: scheduled.append(given) or call_soon(*given, **options)
@@ -81,7 +88,7 @@ class VerifiedTimers(Timers):
             wanted = each.check(now)
         finally:
             del self.loop.call_soon
-        if scheduled or self.woken != woken:
+        if (scheduled or self.woken != woken) and not may_have_work:
             self.report(each.name, AssertionError(f"{each.name} was not woken, but had work"))
         elif wanted < each.due - TIMER_STEP_S and each.name not in ALWAYS_HAS_DEADLINE:
             text = f"{each.name} was not woken, but had a deadline in {wanted - now:.3f} s"
