@@ -84,12 +84,12 @@ async def log_registry_changes(network: AgentNetwork, log: NodeLog, supervisor: 
         is_users_agent = event.agent is not None and not is_builtin(event.agent)
         shows_agents = log.is_verbose or (is_at_prompt and is_users_agent)
         is_own_worker = supervisor is not None and supervisor.is_own_worker(event.node.node_id)
-        log.event(report, logging.DEBUG if is_own_worker else _level_of(event, shows_agents=shows_agents))
+        log.event(report, logging.DEBUG if is_own_worker else level_of(event, shows_agents=shows_agents))
         if report.event == RELAYS and any(each.node_id == network.node_id for each in network.authority()):
             log.event(Report("", relayed_authority_warning(event.node.relays)), logging.WARNING)
 
 
-def _level_of(event: RegistryEvent, *, shows_agents: bool) -> int:
+def level_of(event: RegistryEvent, *, shows_agents: bool) -> int:
     if event.node.is_client:  # every command in a shell may join as a client for a moment
         return logging.DEBUG
     if is_store_node(event.node.node_id):  # its parent reports its failures

@@ -32,38 +32,38 @@ class DirectedNode:
         self.name = name
         self.network = None
         self._simulation = simulation
-        self._settings = {}
-        self._jobs = None
+        self.settings = {}
+        self.jobs = None
         self.restarts_ephemeral = False
 
     async def start(self, **settings):
         """Start a process in place of the one that runs, with changed settings. Returns when it has joined."""
-        self._settings |= settings
-        self._joined = asyncio.get_running_loop().create_future()
+        self.settings |= settings
+        self.joined = asyncio.get_running_loop().create_future()
         if self.name in self._simulation.world.hosts:
             self._simulation.restart(self.name)
         else:
-            self._simulation.start(self.name, self._main)
-        await self._joined
+            self._simulation.start(self.name, self.main)
+        await self.joined
 
     async def start_on(self, machine, name=None, **settings):
         """Start a program under the name that a ``SimulatedMachine`` gives it. Returns it when it has joined."""
-        self._settings |= settings
-        self._joined = asyncio.get_running_loop().create_future()
-        self.name = (await machine.start(self._main, name)).name
-        await self._joined
+        self.settings |= settings
+        self.joined = asyncio.get_running_loop().create_future()
+        self.name = (await machine.start(self.main, name)).name
+        await self.joined
         return self
 
-    async def _main(self, place):
-        self._jobs = asyncio.Queue()
+    async def main(self, place):
+        self.jobs = asyncio.Queue()
         if self.restarts_ephemeral:  # The node needs the mark before it opens its journal.
             place.planes.open = functools.partial(_open_marked, place.planes.open)
-        self.network = AgentNetwork(place.network.config.with_changes(**self._settings), place.planes)
+        self.network = AgentNetwork(place.network.config.with_changes(**self.settings), place.planes)
         await self.network.join_network()
-        self._joined.set_result(None)
+        self.joined.set_result(None)
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task((await self._jobs.get())())
+                tasks.create_task((await self.jobs.get())())
 
     def call(self, function, *arguments, **options):
         """Call a function in the node's process. Returns a future of its result, which is awaited there if need be."""
@@ -78,7 +78,7 @@ class DirectedNode:
             else:
                 outcome.done() or outcome.set_result(result)
 
-        self.host.call(lambda _now: self._jobs.put_nowait(job))
+        self.host.call(lambda _now: self.jobs.put_nowait(job))
         return outcome
 
     def agent(self, *arguments, **options):

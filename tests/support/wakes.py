@@ -42,7 +42,7 @@ class WatchedCheck:
         """Whether a request to create the store became due since the last call. That needs no event, and is polled."""
         if self.name != "StrongService.handle_timeout":
             return False
-        return self.not_before < self.check.__self__._founder._next_request_at <= now < self.due < inf
+        return self.not_before < self.check.__self__.founder.next_request_at <= now < self.due < inf
 
 
 class VerifiedTimers(Timers):

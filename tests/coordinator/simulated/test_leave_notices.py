@@ -14,7 +14,7 @@ from tests.support.stops import ENDINGS, as_zmesh_node, by_ctrl_c, normally, sto
 from zmesh import AgentMessage, Capability
 from zmesh.base.process.loop import Termination
 from zmesh.testing import Rule
-from zmesh.tools.node_events import _level_of
+from zmesh.tools.node_events import level_of
 
 ROBOT = 2
 WORK = Capability("work")
@@ -508,7 +508,7 @@ async def test_zmesh_node_warns_of_a_closed_port_only_once_the_node_has_failed_t
         found = []
         async for event in desk.network.registry.watch():
             if event.kind in (zmesh.RegistryEventKind.NODE_SUSPECTED, zmesh.RegistryEventKind.NODE_DIED):
-                found.append(_level_of(event, shows_agents=False))
+                found.append(level_of(event, shows_agents=False))
             if event.kind is zmesh.RegistryEventKind.NODE_DIED:
                 return found
         return found

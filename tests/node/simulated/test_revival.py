@@ -528,9 +528,9 @@ class LateEpochTracker(EpochTracker):
         super().__init__(strong, channel, own, *others)
         self.delay_s = 1.3 if own == "desk/2" else 0
 
-    async def _follow_epochs(self):
+    async def follow_epochs(self):
         await asyncio.sleep(self.delay_s)
-        await super()._follow_epochs()
+        await super().follow_epochs()
 
 
 async def first_reads_of_two_programs(mesh, monkeypatch, tracker, pause_s):

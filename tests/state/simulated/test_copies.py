@@ -215,7 +215,7 @@ def test_the_last_nodes_wait_for_nobody() -> None:
 
 @pytest.mark.slow
 def test_unless_they_hope_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(EpochTracker, "_staying_nodes", lambda *_: ["n8", "n9"])
+    monkeypatch.setattr(EpochTracker, "staying_nodes", lambda *_: ["n8", "n9"])
     assert last_leaves_after_s() > 2.0
 
 

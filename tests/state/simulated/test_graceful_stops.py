@@ -42,16 +42,16 @@ class Program(DirectedNode):
         await self.start_on(self.machine, voter=self.voter)
         self.is_running = True
 
-    async def _main(self, place):
-        self._jobs = asyncio.Queue()
+    async def main(self, place):
+        self.jobs = asyncio.Queue()
         self._task = asyncio.current_task()
-        self.network = zmesh.AgentNetwork(place.network.config.with_changes(**self._settings), place.planes)
+        self.network = zmesh.AgentNetwork(place.network.config.with_changes(**self.settings), place.planes)
         with suppress(asyncio.CancelledError):
             async with self.network:
-                self._joined.set_result(None)
+                self.joined.set_result(None)
                 jobs = []
                 while not self._ending:
-                    jobs.append(asyncio.create_task((await self._jobs.get())()))
+                    jobs.append(asyncio.create_task((await self.jobs.get())()))
                     await asyncio.sleep(0)
         self._ending.set_result(None)
 

@@ -134,7 +134,7 @@ class GroupFounder:
         self._incidents = incidents
         self._tasks = tasks
         self._began_at = clock()
-        self._next_request_at = 0.0
+        self.next_request_at = 0.0
         self._requests_sent = 0
         self._founding: asyncio.Task[None] | None = None
         # This has the founder's name while its absence is reported.
@@ -145,9 +145,9 @@ class GroupFounder:
     def request_bootstrap(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one."""
         now = self._clock()
-        if now < self._next_request_at or not self._has_met_peers():
+        if now < self.next_request_at or not self._has_met_peers():
             return
-        self._next_request_at = now + BOOTSTRAP_RETRY_S
+        self.next_request_at = now + BOOTSTRAP_RETRY_S
         candidates = self._nodes_to_ask()
         if not candidates:
             return
