@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import select
 from contextlib import suppress
+from socket import create_connection, create_server
 
 import pytest
 import zmq
@@ -10,10 +12,11 @@ import zmq
 from tests.patterns.peers import on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
 from tests.support.real_meshes import until
-from zmesh.base.system import TcpCounters
+from zmesh.base.system import TcpCounters, reports_unanswered_probes
 from zmesh.patterns import Certificate, Hub, PeerJoined, PeerLeft, PeerLost, PeerMessage, Pulse
 from zmesh.patterns.machine.connections import duplicate_ids
 from zmesh.patterns.machine.connections.departures import DepartureTracker
+from zmesh.patterns.machine.connections.publishers import LingerWatch
 from zmesh.patterns.machine.sockets import SocketConfig
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
@@ -118,6 +121,23 @@ def test_closing_warns_if_a_bare_peer_has_not_taken_the_last_messages(caplog):
             for _ in range(20):
                 hub.send(name, picture)
     assert "1 peer(s) may miss its last messages" in caplog.text
+
+
+@pytest.mark.skipif(not reports_unanswered_probes(), reason="the test needs the TCP counters of Linux")
+@pytest.mark.parametrize("has_left", [False, True])
+def test_closing_does_not_warn_of_a_peer_that_has_left_before_zeromq_noticed(has_left, caplog):
+    watch = LingerWatch("Hub", "peer")
+    with create_server(("127.0.0.1", 0)) as listener, create_connection(listener.getsockname()) as peer:
+        accepted, _ = listener.accept()
+        with accepted:
+            watch.receive_event(zmq.Event.ACCEPTED, accepted.fileno())
+            if has_left:
+                peer.close()
+                assert select.select([accepted], [], [], PATIENCE_S)[0]
+            # This period has ended before the first look, as it has under gevent or on a stalled machine.
+            watch.start(0.001)
+            watch.finish()
+    assert ("may miss its last messages" in caplog.text) != has_left
 
 
 class Router:

@@ -64,13 +64,15 @@ class TrafficMeter:
             borrowed.detach()
 
     def is_open(self) -> bool:
-        """Whether the descriptor still belongs to the connection. This also works for ipc, and without counters."""
+        """Whether neither side has closed the connection. For ipc, and without counters, only this side is known."""
         try:
             borrowed = socket.SocketType(fileno=self._descriptor)
         except (OSError, ValueError):
             return False
         try:
-            return self._is_same_connection(borrowed)
+            # ZeroMQ notices the peer's close later than the kernel, and not at all while it has stopped reading.
+            counters = tcp_counters(borrowed)
+            return self._is_same_connection(borrowed) and not (counters and counters.has_hung_up)
         except OSError:
             return False
         finally:

@@ -100,6 +100,8 @@ class TcpCounters(NamedTuple):
     unanswered_s: float = 0.0
     # Whether any data at all is unsent or unacknowledged. Only Linux reports this.
     has_unacknowledged: bool = False
+    # Whether the peer has closed the connection, even if there is unread data.
+    has_hung_up: bool = False
 
 
 # -- files -------------------------------------------------------------------------------------------------------------

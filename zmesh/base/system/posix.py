@@ -171,6 +171,9 @@ _UNANSWERED_ATTEMPTS: Final = 3
 _TCP_RTO_MAX_MS: Final = 44  # This number names a socket option of linux/tcp.h.
 # ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
 _MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
+# Both structures begin with one byte for the connection's state. These are their numbers for CLOSE_WAIT.
+_CLOSE_WAIT: Final = 8
+_MACOS_CLOSE_WAIT: Final = 5
 
 
 def tcp_counters(connection: Any) -> TcpCounters | None:
@@ -180,7 +183,8 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONNECTION_INFO, 256)
             segment_bytes, queued_bytes, transmitted, retransmitted, received = _MACOS_TCP_INFO.unpack_from(info)
             has_send_queue = queued_bytes > segment_bytes
-            return TcpCounters(received, transmitted - retransmitted, has_send_queue)
+            is_closing = info[0] == _MACOS_CLOSE_WAIT
+            return TcpCounters(received, transmitted - retransmitted, has_send_queue, has_hung_up=is_closing)
 
         if hasattr(socket, "TCP_INFO") and sys.platform == "linux":  # other systems have another structure
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
@@ -198,7 +202,8 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             unanswered_s = min(since_last_data_ms, since_last_ack_ms) / 1000 if is_peer_silent else 0.0
             has_unacknowledged = unsent_bytes > 0 or segments_in_flight > 0
             has_send_queue = unsent_bytes > 0 or segments_in_flight > 1
-            return TcpCounters(received, acknowledged, has_send_queue, unanswered_s, has_unacknowledged)
+            is_closing = info[0] == _CLOSE_WAIT
+            return TcpCounters(received, acknowledged, has_send_queue, unanswered_s, has_unacknowledged, is_closing)
     return None
 
 
