@@ -18,7 +18,7 @@ docs/design/10-shared-state.md the design.
 - ``flow_control``: limits the large values in flight between the Raft store and its clients
 - ``value_references``: references to the values that a Raft replica keeps on its disk
 - ``storage``: what the stores need from a node's home directory
-- ``home_names``: which programs of one home stand in for each other, although their machine names differ
+- ``home_names``: which programs of one home take over from each other, although their machine names differ
 - ``pacing``: when a loop of reads and writes yields to the event loop
 - ``lazy_start``: loads the stores on first use, so that short programs start quickly
 - ``backup``: backup and restore of the stores' files

@@ -1,4 +1,4 @@
-"""``HomeNames``: which nodes may stand in for a program of the same home that had another machine name.
+"""``HomeNames``: which nodes may take over from a program of the same home that had another machine name.
 
 On the machine that created the mesh, ``node_id="planner"`` gives a certified name without the machine's prefix. While
 "planner" and "reporter" run, the mesh treats them as separate machines. Once one has ended, its vote and its shards
@@ -20,7 +20,7 @@ from zmesh.state.storage import NodeFiles
 class HomeNames:
     """The machine names of this node's home. Used on the event loop's thread.
 
-    A node *stands in* for another name by running that name's Raft replica, or by reviving it for a quorum. Only the
+    A node takes over from another name by running that name's Raft replica, or by reviving it for a quorum. Only the
     home directory shows which names belong together, so the nodes of other machines never get a positive answer.
 
     Callers ask only about nodes that a store misses, so a small file is read when a name is first asked about.
@@ -39,7 +39,7 @@ class HomeNames:
             table.on_change.append(self._member_changed)
             access.on_policy.append(self._equal_rights.clear)
 
-    def may_stand_in(self, node_id: str, name: str) -> bool:
+    def may_take_over_from(self, node_id: str, name: str) -> bool:
         """Whether the program ``name`` has ended, and the node ``node_id`` is its equal under another machine name."""
         return self._has_ended(name) and self.are_equals(node_id, name)
 

@@ -271,7 +271,7 @@ async def test_names_with_different_rights_stay_separate_machines(home, first, s
 
 
 @in_loop
-async def test_a_stand_in_passes_the_replica_to_a_permanent_node(home):
+async def test_a_fallback_host_passes_the_replica_to_a_permanent_node(home):
     await run_alone(home, "auditor", 0)
     async with Mesh(home) as mesh:
         reporter = await mesh.node("reporter")
@@ -283,7 +283,7 @@ async def test_a_stand_in_passes_the_replica_to_a_permanent_node(home):
 
 
 @in_loop
-async def test_a_policy_that_separates_the_names_takes_the_replica_from_a_stand_in(home):
+async def test_a_policy_that_separates_the_names_takes_the_replica_from_a_fallback_host(home):
     async with Mesh(home) as mesh:
         planner = await mesh.node("planner")
         await apply_policy(planner, EQUAL_RIGHTS)

@@ -25,7 +25,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.storage import VoterMemory
-from zmesh.state.strong.placement import PlacementCache, StandIns
+from zmesh.state.strong.placement import FallbackHosts, PlacementCache
 from zmesh.state.strong.voters import SHORTLIST_SIZE
 
 # A voter must be gone for this long before requests fail because of it.
@@ -106,7 +106,7 @@ class QuorumMonitor:
         own: str,
         registry: Registry,
         placement: PlacementCache,
-        stand_ins: StandIns,
+        fallback_hosts: FallbackHosts,
         peers: InitialSync,
         clock: Callable[[], float],
         memory: VoterMemory,
@@ -125,7 +125,7 @@ class QuorumMonitor:
         # ``placement.current`` says what runs where. Its ``up`` has the records of all live nodes, and ``nodes`` those
         # that are not clients. ``hosts`` maps each running member to its hosts: one, or two while the member moves.
         self._placement = placement
-        self._stand_ins = stand_ins
+        self._fallback_hosts = fallback_hosts
         # A new node gets to know the mesh in three stages. ``are_met``: it has met the nodes that it expected, or has
         # waited long enough. ``is_complete``: the nodes that those have named are in the registry too, or the time is
         # up. ``has_all_records``: no node at all is still awaited.
@@ -348,7 +348,7 @@ class QuorumMonitor:
         return any(map(self._has_possible_host, self.voters_or_members))
 
     def _has_possible_host(self, member: str) -> bool:
-        return self._placement.current.has_possible_host(member) or self._stand_ins.includes_this_node(member)
+        return self._placement.current.has_possible_host(member) or self._fallback_hosts.includes_this_node(member)
 
     @property
     def is_majority_running(self) -> bool:

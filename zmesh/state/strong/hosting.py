@@ -35,7 +35,7 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, StandIns, may_take_over
+from zmesh.state.strong.placement import FallbackHosts, PlacementCache, ReplicaPlacement, may_take_over
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.server import StrongServer
@@ -102,11 +102,11 @@ class HostingRules:
     """Answers which nodes of this home directory may run a replica, and which of them should. It changes nothing."""
 
     def __init__(
-        self, own: str, home: _HomeScan, placement: PlacementCache, stand_ins: StandIns, access: AccessControl
+        self, own: str, home: _HomeScan, placement: PlacementCache, fallback_hosts: FallbackHosts, access: AccessControl
     ) -> None:
         self._own = own
         self._home = home
-        self._stand_ins = stand_ins
+        self._fallback_hosts = fallback_hosts
         self._placement = placement
         self._access = access
 
@@ -123,11 +123,11 @@ class HostingRules:
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
     def may_start(self, record: NodeRecord, name: str) -> bool:
-        """Whether a node may start the replica ``name``, as an ordinary host or as a stand-in."""
-        return self.may_host(record, name) or self._stand_ins.may_start(record, name)
+        """Whether a node may start the replica ``name``, as an ordinary host or as a fallback host."""
+        return self.may_host(record, name) or self._fallback_hosts.may_start(record, name)
 
     def may_keep(self, record: NodeRecord, name: str) -> bool:
-        return self.may_host(record, name) or self._stand_ins.may_keep(record, name)
+        return self.may_host(record, name) or self._fallback_hosts.may_keep(record, name)
 
     def other_hosts(self, name: str) -> list[NodeRecord]:
         """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
@@ -141,7 +141,7 @@ class HostingRules:
         """Return the nodes that should run the replica rather than this one. A lower rank is better."""
         placement = self._placement.current
         rank = placement.rank(own, name)
-        # Only a stand-in yields to another stand-in.
+        # Only a fallback host yields to another fallback host.
         is_rival = self.may_host if self.may_host(own, name) else self.may_start
         rivals = [record for record in self._siblings() if is_rival(record, name)]
         return [record.node_id for record in rivals if placement.rank(record, name) < rank]
@@ -247,7 +247,7 @@ class ReplicaHost:
         settings: ReplicaSettings,
         channel: Channel,
         placement: PlacementCache,
-        stand_ins: StandIns,
+        fallback_hosts: FallbackHosts,
         clock: Callable[[], float],
         incidents: IncidentLog,
         access: AccessControl,
@@ -260,7 +260,7 @@ class ReplicaHost:
 
         Args:
             placement: Knows which nodes are up, and which of them runs each replica.
-            stand_ins: Knows which nodes may run the replicas of the home's other machine names.
+            fallback_hosts: Knows which nodes may run the replicas of the home's other machine names.
             quorum_monitor: Knows which members are up.
             has_met_peers: Returns whether this node has met the other nodes since its start.
             changed: Is called when a replica has started or stopped.
@@ -276,7 +276,7 @@ class ReplicaHost:
         self._own = settings.own
         self._channel = channel
         self._placement = placement
-        self._stand_ins = stand_ins
+        self._fallback_hosts = fallback_hosts
         self._clock = clock
         self._incidents = incidents
         self._access = access
@@ -291,7 +291,7 @@ class ReplicaHost:
         self._previous_hosts: Mapping[str, tuple[str, ...]] = {}
 
         self._home = _HomeScan()
-        self.rules = HostingRules(self._own, self._home, placement, stand_ins, access)
+        self.rules = HostingRules(self._own, self._home, placement, fallback_hosts, access)
         self._awaited = _AwaitedReplicas(placement, quorum_monitor, incidents)
 
         # The keys are (replica name, target node id).
@@ -393,8 +393,8 @@ class ReplicaHost:
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
 
-        needs_stand_in = now - self._leaderless_since >= LEADERLESS_S or not self._quorum_monitor.is_majority_running
-        may_start = self.rules.may_start if needs_stand_in else self.rules.may_host
+        needs_fallback = now - self._leaderless_since >= LEADERLESS_S or not self._quorum_monitor.is_majority_running
+        may_start = self.rules.may_start if needs_fallback else self.rules.may_host
         unhosted = [name for name in self._home.replicas if self._is_unhosted(name) and may_start(own, name)]
         self._resume_by_precedence(now, own, self._replicas_to_start(now, unhosted))
         self._awaited.report_locks(now)
@@ -616,7 +616,7 @@ class ReplicaHost:
     async def leave(self) -> None:
         """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""
         self.is_leaving = True
-        self._stand_ins.withdraw()
+        self._fallback_hosts.withdraw()
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.refuse_work()
         for hosted in list(self.hosted.values()):

@@ -269,7 +269,7 @@ class PlacementCache:
         self.version += 1
 
 
-class StandIns:
+class FallbackHosts:
     """Which nodes of this home may run the replica of an ended program with another machine name (``HomeNames``).
 
     These nodes are the last resort: they start a replica only if the store is unavailable without it. A voter that
@@ -292,7 +292,7 @@ class StandIns:
         return own is not None and not self._has_withdrawn and self.may_start(own, member)
 
     def may_start(self, record: NodeRecord, member: str) -> bool:
-        return self._home_names.may_stand_in(record.node_id, member) and self._is_eligible(record)
+        return self._home_names.may_take_over_from(record.node_id, member) and self._is_eligible(record)
 
     def may_keep(self, record: NodeRecord, member: str) -> bool:
         """Like ``may_start``, but the owner may have returned. It gets the replica back once it responds."""
@@ -353,7 +353,7 @@ def may_take_over(record: NodeRecord, member: str) -> bool:
     """Whether the node of ``record`` is eligible to run the Raft replica ``member``.
 
     This assumes that the node can access the replica's files. A program that sets its own ``node_id`` (``NAMED``) is
-    eligible only for replicas with the same machine name, apart from what ``StandIns`` allows.
+    eligible only for replicas with the same machine name, apart from what ``FallbackHosts`` allows.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False
