@@ -4,6 +4,7 @@ Files belong to a node's name, and a program may get another name at each start.
 one whose files the mesh needs: it runs that node briefly, without user code, and lets it leave in the ordinary way.
 
 - ``reviver``: decides which stopped nodes must run, and for how long
+- ``first_reads``: holds back first reads until the mesh has the state of those nodes
 - ``siblings``: what the directories and journals of the machine's other nodes contain
 - ``problems``: reports damaged directories, and messages that cannot be delivered
 - ``coverage``: finds the stopped nodes whose shared state no running node has

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, parse_listen
@@ -19,6 +18,7 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.revival.coverage import stranded_nodes
+from zmesh.node.revival.first_reads import RECOVERY_POLL_S, FirstReads, ReadState
 from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.node.revival.problems import SiblingProblems
 from zmesh.node.revival.siblings import Attempts, Sibling, Siblings
@@ -32,19 +32,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("zmesh.node")
 
-# The directories are read at the first interval while a reader may be waiting, and at the second during a revival.
-RECOVERY_POLL_S: Final = 0.05
+# The directories are read at this interval during a revival.
 REVIVAL_POLL_S: Final = 0.2
 # Otherwise they are read after this many idle intervals. A command may replay a stopped node's dead letters, and a
 # short program may end before it has met this node.
 IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
-# A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
-RECOVERY_S: Final = 30.0
-# A start stops waiting if silent peers keep the revivals from beginning for this long. First reads continue to wait.
-SILENT_PEERS_S: Final = 3.0
-# First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
-SIBLING_WAIT_S: Final = 3.0
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
 # At most this many stranded nodes hand over their state at a time, because each loads all of it.
@@ -99,22 +92,13 @@ class Reviver:
         self._problems = SiblingProblems(runtime.incidents)
         self._checks = Tasks(runtime.incidents)
         self._runs: dict[str, _Run] = {}
-        self._scan_at = inf
-        # While reads wait for the state of stopped nodes, this is their deadline.
-        self._recovery_ends_at = inf
-        self._sibling_wait_ends_at = 0.0
-        self._must_refresh = False
-        # Whether the mesh has the state of the nodes that had stopped before this one started.
-        self._has_recovered = False
-        self.program_may_start = asyncio.Event()
-        self._peers_due_at = runtime.clock() + runtime.with_min_wait(SILENT_PEERS_S)
+        self.first_reads = FirstReads(self._siblings, self._runs, runtime, registry, initial_sync, weak)
         # A supervisor sets this, to tell whether one of its workers is about to take a name.
         self.is_reserved: Callable[[str], bool] = lambda _name: False
         if not config.client:
             durable.machine = self._siblings
         weak.replicator.on_placement.append(self._mesh_changed)
         registry.table.on_change.append(self._member_changed)
-        self._hold_reads()
 
     def start(self) -> None:
         self._checks.supervise("revival of stopped nodes", self._check_forever)
@@ -123,7 +107,7 @@ class Reviver:
         """Let the revived nodes leave, and revive no more. This may be called again."""
         self._stop_watching()
         await self._checks.close()
-        self._release_reads()
+        self.first_reads.release()
         for run in self._runs.values():
             run.revival.must_stop = True
         if self._runs:
@@ -144,7 +128,7 @@ class Reviver:
         needed = set() if self._config.client else self._weak.shard_map.needed_other_names()
         if needed != self._siblings.needed_other_names:
             self._siblings.needed_other_names = needed
-            self._scan_soon()
+            self._siblings.scan_soon()
 
     def _member_changed(self, name: str) -> None:
         self._mesh_changed()
@@ -158,16 +142,12 @@ class Reviver:
             siblings.running.remove(name)
             # The sibling may have left before it could hand its state to this node.
             if node.has_left:
-                self._hold_reads()
-            self._scan_soon()
+                self.first_reads.hold()
+            siblings.scan_soon()
 
     def _is_running(self, name: str) -> bool:
         node = self._table.nodes.get(name)
         return node is not None and self._table.is_present(name) and not node.record.is_revived
-
-    def _scan_soon(self) -> None:
-        self._scan_at = 0.0
-        self._siblings.changed.set()
 
     async def _check_forever(self) -> None:
         try:
@@ -179,29 +159,27 @@ class Reviver:
                 self._checks.spawn(self._share_own_writes())
             while not self._is_finished():
                 self._update_other_names()
-                self._siblings.changed.clear()
-                while self._clock() >= self._scan_at:
-                    self._scan_at = inf
-                    await self._siblings.scan()
+                await self._siblings.scan_if_due()
                 await self._check()
-                self._scan_at = min(self._scan_at, self._next_scan_at())
-                try:
-                    async with asyncio.timeout(self._scan_at - self._clock()):
-                        await self._siblings.changed.wait()
-                except TimeoutError:
-                    self._scan_at = 0.0
+                await self._siblings.wait_for_change(self._next_scan_at())
             self._stop_watching()
         finally:
-            self._release_reads()
+            self.first_reads.release()
+
+    async def _share_own_writes(self) -> None:
+        await self._weak.share_stored_writes(self.first_reads.meet_siblings)
+        self._own_record.change(has_unshared_writes=False)
 
     def _is_finished(self) -> bool:
-        return self._config.client and not (self._runs or self._must_refresh or self._find_stranded())
+        is_recovering = self.first_reads.state is ReadState.RECOVERING
+        return self._config.client and not (self._runs or is_recovering or self._find_stranded())
 
     def _next_scan_at(self) -> float:
         now = self._clock()
-        if self._recovery_ends_at < inf:
+        if self.first_reads.state is not ReadState.RELEASED:
             return now + RECOVERY_POLL_S
-        if self._runs or self._is_needed_name_locked():
+        awaits_mesh = bool(self._siblings.absent) and not self._initial_sync.is_complete()
+        if self._runs or awaits_mesh or self._is_needed_name_locked():
             return now + REVIVAL_POLL_S
         intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
         return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
@@ -225,13 +203,8 @@ class Reviver:
             for name, sibling in absent.items():
                 if name not in self._runs and sibling.directory.use is NameUse.FREE:
                     self._revive_if_needed(sibling, is_stranded=name in stranded)
-        elif absent:
-            self._scan_at = min(self._scan_at, self._clock() + REVIVAL_POLL_S)
-            if self._clock() >= self._peers_due_at:
-                self.program_may_start.set()
         self._problems.update(self._clock(), absent, self.is_reserved)
-        if self._recovery_ends_at < inf:
-            await self._end_recovery_if_done([name for name in stranded if self._is_worth_waiting_for(absent[name])])
+        await self.first_reads.update(stranded)
 
     def _find_stranded(self) -> list[str]:
         with_state = {name: each for name, each in self._siblings.absent.items() if each.directory.has_state}
@@ -289,7 +262,7 @@ class Reviver:
         was_killed = directory.has_state and directory.holders is None
         self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
         if self._config.client:
-            self._hold_reads()  # Its first read may have been waiting for the node that has just appeared.
+            self.first_reads.hold()  # Its first read may have been waiting for the node that has just appeared.
 
     def _may_hand_over(self) -> bool:
         busy = [run for run in self._runs.values() if not run.revival.has_handed_over]
@@ -325,7 +298,7 @@ class Reviver:
             revival.must_stop = True
             del self._runs[revival.name]
             self._problems.forward(revival)
-            self._scan_soon()
+            self._siblings.scan_soon()
 
     def _steer(self, run: _Run, sibling: Sibling | None) -> None:
         """Tell a revived node what else to do, or to stop."""
@@ -346,79 +319,3 @@ class Reviver:
             is_needed = has_shards or self._has_awaited_write(sibling) or self._clock() < run.stays_until
         if not is_needed:
             revival.must_stop = True
-
-    # -- keeping readers from old values -------------------------------------------------------------------------------
-
-    async def _share_own_writes(self) -> None:
-        await self._weak.share_stored_writes(self._meet_siblings)
-        self._own_record.change(has_unshared_writes=False)
-
-    async def _meet_siblings(self) -> None:
-        """Wait for the nodes that start together with this one, because they may become replicas."""
-        await self._initial_sync.wait_until_complete()
-        while self._clock() < self._sibling_wait_ends_at and self._is_any_unlisted():  # noqa: ASYNC110 - scans find it
-            await asyncio.sleep(RECOVERY_POLL_S)
-
-    def _hold_reads(self) -> None:
-        self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
-        self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        self._weak.hold_first_reads(also_of_clients=not self._has_recovered)
-
-    def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
-        has_receiver = not self._initial_sync.is_complete() or bool(self._weak.shard_map.nodes.find_candidates())
-        return has_receiver and not stranded.revivals.count
-
-    async def _end_recovery_if_done(self, stranded: list[str]) -> None:
-        if self._clock() >= self._recovery_ends_at:
-            for name in stranded:
-                logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
-            self._release_reads()
-            return
-        if stranded:
-            self._must_refresh = True
-            return
-        # A store that is still opening has no copies to refresh yet.
-        is_waiting = self._awaits_running_sibling() or (self._must_refresh and self._weak.is_opening)
-        if self._must_refresh and not is_waiting:
-            await self._weak.refresh_observed_copies()
-        self._must_refresh = is_waiting
-        self._end_start()
-        is_scan_due = self._scan_at == 0.0
-        if not (is_waiting or is_scan_due):
-            self._release_reads()
-
-    def _awaits_running_sibling(self) -> bool:
-        """Whether a sibling that is starting or ending may have state that the replicas lack."""
-        if self._weak.is_opening:
-            # The siblings need as long as this node to find the replicas.
-            self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        running = filter(None, map(self._table.nodes.get, self._siblings.running))
-        is_any_sharing = any(node.record.has_unshared_writes for node in running)
-        return self._clock() < self._sibling_wait_ends_at and (is_any_sharing or self._is_any_unlisted())
-
-    def _is_any_unlisted(self) -> bool:
-        """Whether a process has the name of a sibling with state, although the registry does not list that process."""
-        for name, sibling in self._siblings.absent.items():
-            node = self._table.nodes.get(name)
-            use = sibling.directory.use
-            is_unlisted = node is None or node.has_left or (node.record.is_revived and self._is_recalled(sibling))
-            if is_unlisted and use is not NameUse.FREE and sibling.directory.has_state:
-                return True
-        return False
-
-    def _is_recalled(self, revived: Sibling) -> bool:
-        """Whether a program has taken a revived node's name, or may be taking it before the state is handed over."""
-        directory = revived.directory
-        has_holders = directory.holders is not None and all(directory.holders)
-        return directory.use is NameUse.RUNNING or not (has_holders or directory.name in self._runs)
-
-    def _end_start(self) -> None:
-        self._siblings.includes_whole_home = False
-        self._has_recovered = True
-        self.program_may_start.set()
-
-    def _release_reads(self) -> None:
-        self._end_start()
-        self._recovery_ends_at = inf
-        self._must_refresh = False
-        self._weak.release_first_reads()

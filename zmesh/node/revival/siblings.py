@@ -81,14 +81,39 @@ class Siblings:
         # These nodes of the home have another machine name, and a shard has no majority without them.
         self.needed_other_names: set[str] = set()
         # This event asks the reviver to check its siblings again.
-        self.changed = asyncio.Event()
+        self._changed = asyncio.Event()
+        self.is_scan_due = False
+        self._next_scan_at: float | None = None
 
     def is_on_machine(self, name: str) -> bool:
         return machine_of(name) == machine_of(self._own)
 
     def check_soon(self) -> None:
         if self.absent:
-            self.changed.set()
+            self._changed.set()
+
+    def scan_soon(self) -> None:
+        self.is_scan_due = True
+        self._changed.set()
+
+    async def wait_for_change(self, scan_at: float) -> None:
+        """Wait until the siblings must be checked again. Their directories are read by ``scan_at``."""
+        if self._next_scan_at is None or scan_at < self._next_scan_at:
+            self._next_scan_at = scan_at
+        try:
+            async with asyncio.timeout(self._next_scan_at - self._clock()):
+                await self._changed.wait()
+        except TimeoutError:
+            self.is_scan_due = True
+
+    async def scan_if_due(self) -> None:
+        self._changed.clear()
+        if self._next_scan_at is not None and self._clock() >= self._next_scan_at:
+            self.is_scan_due = True
+        while self.is_scan_due:
+            self.is_scan_due = False
+            self._next_scan_at = None
+            await self.scan()
 
     async def journals(self) -> Mapping[str, JournalSummary | None]:
         """See ``MachineJournals``."""
