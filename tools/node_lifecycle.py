@@ -42,6 +42,15 @@ ANNOUNCEMENT_S: Final = 0.002
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
 
+async def recover_machine_state(network: AgentNetwork) -> None:
+    """Take over the state of the machine's stopped nodes, although nobody may need it yet."""
+    from zmesh.node.network import node_of
+
+    reviver = node_of(network).reviver
+    if reviver is not None:
+        await reviver.first_reads.recover_now()
+
+
 @contextlib.asynccontextmanager
 async def running(
     network: AgentNetwork, application: Application, stop: StopRequest, watchdog: HangWatchdog | None = None

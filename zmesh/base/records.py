@@ -281,6 +281,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     has_unshared_writes: bool = False
     # The node is leaving the mesh, and its handlers have stopped. Peers with a link have had a ``LeaveNotice`` before.
     is_leaving: bool = False
+    # The node has not revived its stopped siblings, because nobody has needed their state. A peer makes it do so.
+    has_deferred_state: bool = False
 
     @property
     def supports_group_directory(self) -> bool:
@@ -439,6 +441,7 @@ class RecordChanges(TypedDict, total=False):
     is_in_full_epoch: bool
     has_unshared_writes: bool
     is_leaving: bool
+    has_deferred_state: bool
 
 
 def replica_warning(record: NodeRecord) -> str:

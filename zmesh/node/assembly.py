@@ -681,7 +681,7 @@ class Node:
             self.plane.runtime.tasks.spawn(self.plane.mailboxes.pause_once_blocked(INTERRUPTED_ARRIVALS_S))
         await self._tasks.close()
         if self.reviver is not None:
-            await self.reviver.close()
+            await self.reviver.begin_stop()
 
     async def _hand_over_duties(self, timeout_s: float) -> None:
         """Give singletons, keyed agents and jobs to other nodes, and then the replicas that they needed."""
@@ -716,6 +716,8 @@ class Node:
         return Bridged.EVENTS if ending is Ending.INTERRUPTED and not is_worker else Bridged.NOTHING
 
     async def _hand_over_data(self, timeout_s: float) -> None:
+        if self.reviver is not None:
+            await self.reviver.finish_stop(timeout_s)
         if self._retained is not None:
             await self._retained.leave(timeout_s)
         if self._state_host is not None:

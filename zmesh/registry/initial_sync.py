@@ -28,6 +28,8 @@ MAX_POLL_INTERVAL_S: Final = 0.5
 # A caller waits at most this long for a *reload*, in which a supervisor replaces all its workers. The limit is needed
 # because the workers' startup code may hang.
 MAX_RELOAD_S: Final = 30.0
+# First reads wait this long for a node that has deferred the revival of its siblings. Its event loop may be blocked.
+DEFERRED_STATE_S: Final = 30.0
 # A starting node holds published events for its own subscribers for this long. The wait needs a limit, because the
 # startup code may itself be the publisher.
 SUBSCRIBERS_STARTUP_S: Final = 5.0
@@ -96,6 +98,8 @@ class InitialSync:
         self._publishing = asyncio.Lock()
         # A supervisor sets this while its first workers are starting.
         self.awaits_workers = False
+        # This is set while first reads wait for deferred state, so that they all share one timeout.
+        self._deferred_state_due: float | None = None
         self.expected_records = ExpectedRecords(registry, clock, least_wait_s)
 
     # -- the progress of the sync --------------------------------------------------------------------------------------
@@ -252,6 +256,19 @@ class InitialSync:
         """Wait until this node's first workers have subscribed, or the deadline for that has passed."""
         async with self._publishing:
             await self._wait(lambda: not self.awaits_workers, self._subscribers_due - self._clock())
+
+    async def wait_for_deferred_state(self) -> None:
+        """Wait while a node, possibly this one, revives the stopped nodes whose state it did not need alone."""
+
+        def is_available() -> bool:
+            return not any(record.has_deferred_state for record in self._registry.records_up())
+
+        if not is_available():
+            if self._deferred_state_due is None:
+                self._deferred_state_due = self._clock() + DEFERRED_STATE_S
+            await self._wait(is_available, self._deferred_state_due - self._clock())
+        if is_available():
+            self._deferred_state_due = None
 
     def _is_reloading(self) -> bool:
         """Whether a reload is in progress that this node should wait for.

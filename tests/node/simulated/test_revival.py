@@ -408,6 +408,7 @@ async def test_backlog_is_loaded_only_when_its_receiver_is_present(mesh):
     await asyncio.sleep(1)
     sender.host.kill()
     receiver = await start(mesh, desk)
+    await receiver.get("plan")
     assert [revival.has_journal for revival in desk.revivals] == [False]
     received = []
     await receiver.agent(9, handler=lambda message: received.append(message.payload))

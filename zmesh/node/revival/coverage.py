@@ -7,6 +7,7 @@ names further holders when it stops itself. So if A has handed over to B, and B 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import chain
 
 from zmesh.state.storage import Holders
 
@@ -14,18 +15,28 @@ from zmesh.state.storage import Holders
 def stranded_nodes(stopped: Mapping[str, Holders | None], is_running: Callable[[str], bool]) -> list[str]:
     """Return enough of the ``stopped`` nodes that, with them, running nodes have the state of all."""
     # Prefer the nodes that have state for which they know no holder, because those must run in any case.
-    remaining = sorted(stopped, key=lambda name: _is_held(stopped[name], lambda _holder: True))
-    stranded: list[str] = []
+    order = sorted(stopped, key=lambda name: _is_held(stopped[name], lambda _holder: True))
+    held_by: dict[str, list[str]] = {}
+    for name, holders in stopped.items():
+        for holder in dict.fromkeys(chain.from_iterable(holders or ())):
+            held_by.setdefault(holder, []).append(name)
+    available = {holder for holder in held_by if holder not in stopped and is_running(holder)}
 
-    def is_available(name: str) -> bool:
-        return name not in remaining if name in stopped else is_running(name)
+    def cover(candidates: list[str]) -> None:
+        """Find the nodes that have become available. A node is checked again only if one of its holders has."""
+        while candidates:
+            name = candidates.pop()
+            if name not in available and _is_held(stopped[name], available.__contains__):
+                available.add(name)
+                candidates += held_by.get(name, ())
 
-    while remaining:
-        covered = [name for name in remaining if _is_held(stopped[name], is_available)]
-        if not covered:
-            stranded.append(remaining.pop(0))
-        for name in covered:
-            remaining.remove(name)
+    cover(list(stopped))
+    stranded = []
+    for name in order:
+        if name not in available:
+            stranded.append(name)
+            available.add(name)
+            cover(held_by.pop(name, []))
     return stranded
 
 

@@ -15,6 +15,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.node_identities import NameUse
 
 if TYPE_CHECKING:
+    from zmesh.node.own_record import OwnRecord
     from zmesh.state.weak.store import WeakStore
 
 logger = logging.getLogger("zmesh.node")
@@ -27,11 +28,15 @@ RECOVERY_S: Final = 30.0
 SILENT_PEERS_S: Final = 3.0
 # First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
 SIBLING_WAIT_S: Final = 3.0
+# The log names at most this many of the nodes that have missed the deadline.
+MAX_WARNINGS: Final = 10
 
 
 class ReadState(Enum):
     # Reads wait until the siblings' directories have been checked.
     CHECKING = auto()
+    # A stopped node has state, but nobody needs it yet. The program runs, and no deadline applies.
+    DEFERRED = auto()
     # Reads wait while a sibling hands its state over, and then until this node's copies are refreshed.
     RECOVERING = auto()
     RELEASED = auto()
@@ -42,12 +47,16 @@ class FirstReads:
 
     Such a sibling has stopped and must be revived, or is starting or ending right now. Reads are held at the start,
     and again whenever a sibling leaves. Only the first read of each shard waits, so a running program never stalls.
+
+    A program that uses no state, and has no peer, *defers* the recovery until either changes. Its record says so, and
+    all first reads in the mesh then wait as that program's start would have waited.
     """
 
     def __init__(
         self,
         siblings: Siblings,
         revived: Container[str],
+        own_record: OwnRecord,
         runtime: NodeRuntime,
         registry: Registry,
         initial_sync: InitialSync,
@@ -56,12 +65,14 @@ class FirstReads:
         """``revived`` has the names of the nodes that this process is running for their data."""
         self._siblings = siblings
         self._revived = revived
+        self._own_record = own_record
         self._runtime = runtime
         self._clock = runtime.clock
         self._table = registry.table
         self._initial_sync = initial_sync
         self._weak = weak
         self.state = ReadState.CHECKING
+        self._may_defer = True
         self.program_may_start = asyncio.Event()
         now = self._clock()
         self._peers_due_at = now + runtime.with_min_wait(SILENT_PEERS_S)
@@ -69,27 +80,57 @@ class FirstReads:
         self._sibling_wait_ends_at = now + SIBLING_WAIT_S
         weak.hold_first_reads(also_of_clients=True)
 
+    @property
+    def is_state_needed(self) -> bool:
+        """Whether anybody may read the state of the stopped nodes."""
+        return not self._may_defer or self._weak.is_in_use or len(self._table.records_up()) > 1
+
+    async def recover_now(self) -> None:
+        """Defer nothing from now on, and wait for the state that was deferred."""
+        self._may_defer = False
+        if self.state is ReadState.DEFERRED:
+            await self._weak.wait_for_deferred_state()
+
     def hold(self) -> None:
-        if self.state is ReadState.RELEASED:
+        if self.state in (ReadState.RELEASED, ReadState.DEFERRED):
             self.state = ReadState.CHECKING
             self._recovery_ends_at = self._clock() + self._runtime.with_min_wait(RECOVERY_S)
         self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
         self._weak.hold_first_reads(also_of_clients=False)
 
     def release(self) -> None:
+        self._announce(has_deferred_state=False)
         self._end_start()
         self.state = ReadState.RELEASED
         self._weak.release_first_reads()
 
     async def update(self, stranded: list[str]) -> None:
         """Release the reads if nothing is left to wait for. Only the ``stranded`` nodes have their state."""
-        if self.state is ReadState.RELEASED:
-            return
+        if stranded and not self.is_state_needed and self._initial_sync.is_complete():
+            self._defer()
+        elif self.state is ReadState.DEFERRED:
+            self.hold()
+            self._siblings.scan_soon()
+        elif self.state is not ReadState.RELEASED:
+            await self._recover(stranded)
+
+    def _defer(self) -> None:
+        self.state = ReadState.DEFERRED
+        self._weak.hold_first_reads(also_of_clients=False)
+        self._announce(has_deferred_state=True)
+        self.program_may_start.set()
+
+    def _announce(self, *, has_deferred_state: bool) -> None:
+        if has_deferred_state != self._own_record.current.has_deferred_state:
+            self._own_record.change(has_deferred_state=has_deferred_state)
+            self._weak.set_deferred(has_deferred_state)
+
+    async def _recover(self, stranded: list[str]) -> None:
         if self._siblings.absent and not self._initial_sync.is_complete() and self._clock() >= self._peers_due_at:
             self.program_may_start.set()
         awaited = [name for name in stranded if self._is_worth_waiting_for(self._siblings.absent[name])]
         if self._clock() >= self._recovery_ends_at:
-            for name in awaited:
+            for name in awaited[:MAX_WARNINGS]:
                 logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
             self.release()
         elif awaited:
@@ -108,6 +149,7 @@ class FirstReads:
         return has_receiver and not stranded.revivals.count
 
     async def _finish_recovery(self) -> None:
+        self._announce(has_deferred_state=False)
         must_refresh = self.state is ReadState.RECOVERING
         # A store that is still opening has no copies to refresh yet.
         if self._awaits_running_sibling() or (must_refresh and self._weak.is_opening):

@@ -39,12 +39,14 @@ class Revival(Struct, eq=False):
     config: NetworkConfig
     # Without its journal, the node neither loads nor delivers its durable messages.
     has_journal: bool
-    # If the reviving node has waited in vain for some peers, these are the others. The wait is then not repeated.
+    # If this names any nodes, the revived node waits only for them: not for silent peers, nor for other revived nodes.
     responsive_peers: tuple[str, ...] = ()
 
     # The reviving node writes these fields.
     must_move_shards: bool = False
     must_stop: bool = False
+    # It stops only to make room for another node, so its next run needs no backoff.
+    has_used_its_turn: bool = False
 
     # The revived node writes these fields.
     has_handed_over: bool = False

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, parse_listen
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.tasks import Tasks, race
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import KeystoreError, NetworkError
@@ -40,14 +40,18 @@ IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
-# At most this many stranded nodes hand over their state at a time, because each loads all of it.
-MAX_HANDING_OVER: Final = 4
+# At most this many stopped nodes run at a time, because each has threads, loads its state, and connects to all others.
+# The replicas that a majority needs are exempt. The placement limits their number.
+MAX_RUNS: Final = 3
+# While other nodes wait for their turn, a node that is still needed stops after this time, and runs again later.
+TURN_S: Final = 5.0
 
 
 class _Run(NamedTuple):
     revival: Revival
     task: asyncio.Task[None]
     stays_until: float
+    turn_ends_at: float
 
 
 class Reviver:
@@ -92,16 +96,30 @@ class Reviver:
         self._problems = SiblingProblems(runtime.incidents)
         self._checks = Tasks(runtime.incidents)
         self._runs: dict[str, _Run] = {}
-        self.first_reads = FirstReads(self._siblings, self._runs, runtime, registry, initial_sync, weak)
+        self._is_stopping = False
+        self.first_reads = FirstReads(self._siblings, self._runs, own_record, runtime, registry, initial_sync, weak)
         # A supervisor sets this, to tell whether one of its workers is about to take a name.
         self.is_reserved: Callable[[str], bool] = lambda _name: False
         if not config.client:
             durable.machine = self._siblings
         weak.replicator.on_placement.append(self._mesh_changed)
+        weak.on_open.append(self._siblings.check_soon)
         registry.table.on_change.append(self._member_changed)
 
     def start(self) -> None:
         self._checks.supervise("revival of stopped nodes", self._check_forever)
+
+    async def begin_stop(self) -> None:
+        """Revive no more nodes, except for deferred state, which the program's last handlers may still read."""
+        self._is_stopping = True
+        if not self._own_record.current.has_deferred_state:
+            await self.close()
+
+    async def finish_stop(self, timeout_s: float) -> None:
+        """Complete the hand-over of deferred state if that is needed, because a peer may be waiting for it."""
+        if self._own_record.current.has_deferred_state and self.first_reads.is_state_needed:
+            await race(self._weak.wait_for_deferred_state(), asyncio.sleep(timeout_s))
+        await self.close()
 
     async def close(self) -> None:
         """Let the revived nodes leave, and revive no more. This may be called again."""
@@ -176,7 +194,7 @@ class Reviver:
 
     def _next_scan_at(self) -> float:
         now = self._clock()
-        if self.first_reads.state is not ReadState.RELEASED:
+        if self.first_reads.state in (ReadState.CHECKING, ReadState.RECOVERING):
             return now + RECOVERY_POLL_S
         awaits_mesh = bool(self._siblings.absent) and not self._initial_sync.is_complete()
         if self._runs or awaits_mesh or self._is_needed_name_locked():
@@ -193,16 +211,16 @@ class Reviver:
 
     async def _check(self) -> None:
         absent = self._siblings.absent
-        if any(each.is_on_machine and each.directory.has_state for each in absent.values()):
+        is_state_needed = self.first_reads.is_state_needed
+        if is_state_needed and any(each.is_on_machine and each.directory.has_state for each in absent.values()):
             self._weak.open_soon()  # Only an open store knows whether a shard needs a stopped node.
         stranded = self._find_stranded()
-        for name, run in self._runs.items():
-            self._steer(run, absent.get(name))
         # A node that has not met the mesh knows neither who has the state, nor which receivers are present.
+        is_any_waiting = False
         if absent and self._initial_sync.is_complete():
-            for name, sibling in absent.items():
-                if name not in self._runs and sibling.directory.use is NameUse.FREE:
-                    self._revive_if_needed(sibling, is_stranded=name in stranded)
+            is_any_waiting = self._revive_needed(set(stranded) if is_state_needed else set())
+        for name, run in self._runs.items():
+            self._steer(run, absent.get(name), must_make_room=is_any_waiting)
         self._problems.update(self._clock(), absent, self.is_reserved)
         await self.first_reads.update(stranded)
 
@@ -229,7 +247,7 @@ class Reviver:
         summary = sibling.summary
         if revival is not None and revival.summary is not None:
             summary = revival.summary
-        if summary is None or not sibling.delivers or self.is_reserved(name):
+        if summary is None or not sibling.delivers or self._is_stopping or self.is_reserved(name):
             return False
         return self._durable.can_progress(name, summary)
 
@@ -244,29 +262,43 @@ class Reviver:
 
     # -- running them --------------------------------------------------------------------------------------------------
 
-    def _revive_if_needed(self, sibling: Sibling, *, is_stranded: bool) -> None:
+    def _revive_needed(self, stranded: set[str]) -> bool:
+        """Start the needed nodes for which there is room, and return whether others must wait."""
+        waiting = []
+        for name, sibling in self._siblings.absent.items():
+            if name in self._runs or sibling.directory.use is not NameUse.FREE:
+                continue
+            has_shards = self._is_needed_for_majority(sibling)
+            is_urgent = has_shards or self._has_deliverable_messages(sibling) or self._has_awaited_write(sibling)
+            if not (is_urgent or name in stranded):
+                sibling.revivals = Attempts()
+            elif self._clock() < sibling.revivals.retry_at:
+                continue
+            elif has_shards:
+                self._start_run(sibling)
+            elif is_urgent or self._weak.shard_map.nodes.find_candidates():
+                waiting.append(sibling)
+        # The nodes take turns. Among equals, those come first for which readers are waiting.
+        waiting.sort(key=lambda sibling: (sibling.turns, sibling.directory.name not in stranded))
+        room = max(0, MAX_RUNS - sum(not run.revival.must_move_shards for run in self._runs.values()))
+        for sibling in waiting[:room]:
+            self._start_run(sibling)
+        return len(waiting) > room
+
+    def _start_run(self, sibling: Sibling) -> None:
         directory = sibling.directory
+        now = self._clock()
+        sibling.turns += 1
         has_messages = self._has_deliverable_messages(sibling)
         has_shards = self._is_needed_for_majority(sibling)
-        is_urgent = has_messages or has_shards or self._has_awaited_write(sibling)
-        if not (is_urgent or is_stranded):
-            sibling.revivals = Attempts()
-            return
-        now = self._clock()
-        if now < sibling.revivals.retry_at or not (is_urgent or self._may_hand_over()):
-            return
         revival = Revival(directory.name, self._config_for(directory.name), has_messages, must_move_shards=has_shards)
-        if not self._initial_sync.ended_without_timeout():
+        if not (has_messages or has_shards) or not self._initial_sync.ended_without_timeout():
             revival.responsive_peers = tuple(each.node_id for each in self._registry.records_up() if not each.client)
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
         was_killed = directory.has_state and directory.holders is None
-        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
+        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now, now + TURN_S)
         if self._config.client:
             self.first_reads.hold()  # Its first read may have been waiting for the node that has just appeared.
-
-    def _may_hand_over(self) -> bool:
-        busy = [run for run in self._runs.values() if not run.revival.has_handed_over]
-        return len(busy) < MAX_HANDING_OVER and bool(self._weak.shard_map.nodes.find_candidates())
 
     def _config_for(self, name: str) -> NetworkConfig:
         """A revived node finds the mesh through this node, and leaves the usual ports to programs."""
@@ -292,7 +324,7 @@ class Reviver:
         except Exception as error:  # noqa: BLE001 - damaged files can cause any error, and it is reported
             sibling.revivals.add(self._clock(), str(error) if isinstance(error, NetworkError) else repr(error))
         else:
-            if has_run:
+            if has_run and not revival.has_used_its_turn:
                 sibling.revivals.add(self._clock())
         finally:
             revival.must_stop = True
@@ -300,7 +332,7 @@ class Reviver:
             self._problems.forward(revival)
             self._siblings.scan_soon()
 
-    def _steer(self, run: _Run, sibling: Sibling | None) -> None:
+    def _steer(self, run: _Run, sibling: Sibling | None, *, must_make_room: bool) -> None:
         """Tell a revived node what else to do, or to stop."""
         revival = run.revival
         self._problems.forward(revival)
@@ -312,10 +344,15 @@ class Reviver:
             revival.must_move_shards = True
         if not revival.has_handed_over:
             return
+        now = self._clock()
         if self._has_deliverable_messages(sibling, revival):
             # A node that runs without its journal stops, and is revived again with it.
             is_needed = revival.has_journal
         else:
-            is_needed = has_shards or self._has_awaited_write(sibling) or self._clock() < run.stays_until
+            may_stay = now < run.stays_until and not must_make_room
+            is_needed = has_shards or self._has_awaited_write(sibling) or may_stay
         if not is_needed:
+            revival.must_stop = True
+        elif must_make_room and now >= run.turn_ends_at and not has_shards:
+            revival.has_used_its_turn = True
             revival.must_stop = True

@@ -53,6 +53,8 @@ class Sibling:
         self.summarized_version: Hashable = None
         self.readings = Attempts()
         self.revivals = Attempts()
+        # How often this process has revived it.
+        self.turns = 0
 
     @property
     def error(self) -> str:

@@ -118,6 +118,7 @@ class RetainedMerger:
         self._tasks[pattern] = self._runtime.tasks.supervise(
             "merger of retained values", partial(self._run, pattern, was_read, joined)
         )
+        await self._node.initial_sync.wait_for_deferred_state()
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(FIRST_READ_S)):
                 await was_read.wait()
@@ -134,7 +135,9 @@ class RetainedMerger:
     async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
         """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
         await self._node.initial_sync.wait_until_complete()
-        if not self._node.config.client:
+        if self._node.config.client:
+            await self._node.initial_sync.wait_for_deferred_state()
+        else:
             await self._node.state_host.weak.wait_until_machine_has_shared()
         for _ in range(FIRST_READ_ATTEMPTS):
             has_succeeded = await self._read(pattern)
