@@ -563,7 +563,7 @@ class Node:
         self._files.start()
         if self.config.node_id is None and not self.config.client:
             # This node has no fixed name, but an earlier run may have left unsent messages under one.
-            self.plane.runtime.tasks.spawn(report_messages_elsewhere(self._journals_of_other_names, self._incidents))
+            self.plane.runtime.tasks.spawn(self._report_messages_elsewhere())
 
         # Only now look for other nodes, and let the programs of this machine find this one.
         await self.peer_finder.start(self.pairing.heard)
@@ -572,6 +572,11 @@ class Node:
             self._start_background_tasks()
         if self.reviver is not None:
             self.reviver.start()
+
+    async def _report_messages_elsewhere(self) -> None:
+        if self.reviver is not None:
+            await self.reviver.first_reads.program_may_start.wait()  # Reading many journals would delay the start.
+        await report_messages_elsewhere(self._journals_of_other_names, self._incidents)
 
     def _journals_of_other_names(self) -> dict[str, Path]:
         """The journals of the stopped nodes whose messages this node does not deliver. Blocks."""

@@ -30,7 +30,7 @@ from msgspec import Struct
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
 from zmesh.base.public import exported_from
-from zmesh.base.system import open_private, remove_file
+from zmesh.base.system import lock_file, open_private, remove_file, unlock_file
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.security.ca.authority import (
     DAY_MS,
@@ -44,6 +44,8 @@ from zmesh.security.ca.authority import (
 )
 from zmesh.security.crypto.certificates import Identity, Verifier, decode_chain, encode_chain, sign
 from zmesh.security.crypto.keys import (
+    MAX_FILE_BYTES,
+    SMALL_FILE_BYTES,
     FileLock,
     HoldsSecrets,
     IdentityFile,
@@ -93,6 +95,7 @@ CLOCK_SET_BACK_MS = 1_000_000
 MAX_INCARNATION_DIGITS = 19
 
 # These files are in each node's directory.
+IDENTITY = "identity.msgpack"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
 QUORUM = "quorum.json"
@@ -299,6 +302,7 @@ class NodeStore:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._prefix = f"{directory}{os.sep}"
         self._cached_running: list[RunningNode] = []
         self._cache_expires_at = 0.0
 
@@ -322,21 +326,58 @@ class NodeStore:
         # Store ``desk/2`` as ``desk+2``, because a slash would create a subdirectory. Node names never contain "+".
         return self._directory / name.replace("/", "+")
 
+    def file_of(self, name: str, file: str) -> str:
+        """The path of a node's file, as a string. A home can have thousands of nodes, for which ``Path`` is slow."""
+        return f"{self._prefix}{name.replace('/', '+')}{os.sep}{file}"
+
+    def has(self, name: str, file: str) -> bool:
+        """Whether a node has a file. Only ``names`` reports a directory that cannot be searched."""
+        return os.access(self.file_of(name, file), os.F_OK)
+
+    def read(self, name: str, file: str) -> bytes:
+        """Read a node's file that has no secret, without the checks of ``read_private``. Raises ``OSError``."""
+        descriptor = open_private(self.file_of(name, file), os.O_RDONLY)
+        try:
+            data = os.read(descriptor, SMALL_FILE_BYTES)
+            if len(data) == SMALL_FILE_BYTES:
+                data += os.read(descriptor, MAX_FILE_BYTES)
+            return data
+        finally:
+            os.close(descriptor)
+
     def names(self, machine: str | None = None) -> list[str]:
         """The names of the stored nodes, sorted. With ``machine``, only that name and those below it."""
-        make_directory(self._directory)
-        with explained("read", self._directory):
-            names = [entry.name.replace("+", "/") for entry in self._directory.iterdir()]
+        names = [entry.replace("+", "/") for entry in self._entries()]
         if machine is not None:
             names = [name for name in names if name.partition("/")[0] == machine]
-        return sorted(
-            name for name in names if NAME_PATTERN.fullmatch(name) and is_there(self.path(name) / "identity.msgpack")
-        )
+        return sorted(filter(self.is_stored, names))
+
+    def names_with(self, *files: str) -> list[str]:
+        """The names of the stored nodes that have one of these files, sorted."""
+        found: set[str] = set()
+        entries = self._entries()
+        for file in files:
+            found.update(entry for entry in entries if os.access(f"{self._prefix}{entry}{os.sep}{file}", os.F_OK))
+        return sorted(filter(self.is_stored, (entry.replace("+", "/") for entry in found)))
+
+    def machine_names(self) -> list[str]:
+        """The names of the stored nodes that are below no other name."""
+        return [entry for entry in self._entries() if "+" not in entry and self.is_stored(entry)]
+
+    def is_stored(self, name: str) -> bool:
+        if not NAME_PATTERN.fullmatch(name):
+            return False
+        return self.has(name, IDENTITY) or is_there(self.path(name) / IDENTITY)
+
+    def _entries(self) -> list[str]:
+        make_directory(self._directory)
+        with explained("read", self._directory):
+            return os.listdir(self._directory)
 
     def load(self, name: str) -> StoredNode | None:
         """Load the keys and certificate of the node ``name``, or return None if there is no such node."""
         check_name(self._directory, name)
-        path = self.path(name) / "identity.msgpack"
+        path = self.path(name) / IDENTITY
         stored = load(path, IdentityFile)
         if stored is None:
             return None
@@ -353,11 +394,11 @@ class NodeStore:
     def save(self, node: StoredNode) -> None:
         make_directory(self.path(node.name))
         content = IdentityFile(node.name, node.keys.curve_secret, node.keys.signing_seed, node.certificate)
-        save(self.path(node.name) / "identity.msgpack", content)
+        save(self.path(node.name) / IDENTITY, content)
 
     def retire(self, name: str) -> None:
         """Delete a node's keys, so that it is no longer listed. Its other files stay."""
-        remove(self.path(name) / "identity.msgpack")
+        remove(self.path(name) / IDENTITY)
 
     def try_lock(self, name: str) -> FileLock | None:
         """Take the lock that marks a node as running, or return None if it is taken. Call this within ``guard()``."""
@@ -457,7 +498,7 @@ class NodeStore:
     def running(self) -> list[RunningNode]:
         """List the running nodes. A node counts as running if it holds its lock and has stored its addresses."""
         with self.guard():
-            return self._announced(filter(self._is_locked, self.names()))
+            return self._announced(filter(self._is_locked, self.names_with(ANNOUNCEMENT)))
 
     def running_at_once(self) -> list[RunningNode]:
         """List the running nodes without waiting for the directory lock, ``guard()``.
@@ -469,7 +510,7 @@ class NodeStore:
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
-        names = self.names()
+        names = self.names_with(ANNOUNCEMENT)
         guard = FileLock(self._directory / GUARD)
         try:
             if guard.try_acquire():
@@ -486,6 +527,15 @@ class NodeStore:
         return [node for node in map(self.announcement, names) if node is not None]
 
     def _is_locked(self, name: str) -> bool:
+        # Only a file that is missing or faulty needs the slower ``FileLock``, which creates it or explains the error.
+        with suppress(OSError):
+            descriptor = open_private(self.file_of(name, "lock"), os.O_RDWR)
+            try:
+                lock_file(descriptor)
+                unlock_file(descriptor)
+                return False
+            finally:
+                os.close(descriptor)
         lock = FileLock(self.path(name) / "lock")
         if not lock.try_acquire():
             return True
@@ -616,12 +666,15 @@ class NodeIssuer:
 
     def own_names(self) -> list[str]:
         """Return the stored top-level names (``desk``, but not ``desk/2``). ``self.machine`` is sorted first."""
-        names = [name for name in self._nodes.names() if "/" not in name]
-        return sorted(names, key=lambda name: (name != self.machine, name))
+        return sorted(self._nodes.machine_names(), key=lambda name: (name != self.machine, name))
 
     def has_machine_name(self) -> bool:
         """Whether a stored node is named after this machine, such as ``desk`` or ``desk-2`` on machine ``desk``."""
-        return any(is_named_after(name, self.machine) for name in self.own_names())
+        if self._nodes.is_stored(self.machine):
+            return True
+        return any(
+            is_named_after(name, self.machine) for name in self.own_names()
+        )
 
     def is_enrolled(self, at_ms: int) -> bool:
         """Whether this machine has a CA-issued certificate that is valid at the time ``at_ms``."""
@@ -645,8 +698,8 @@ class NodeIssuer:
 
     def _root_ca_candidates(self) -> Iterator[str]:
         """Yield the names that a starting node should try if this machine has the root CA key."""
-        own = self.own_names()
-        if own and not self.has_machine_name():
+        own = [] if self.has_machine_name() else self.own_names()
+        if own:
             # No stored node has a default name, so the user must have chosen the name ``own[0]``. Leave that name free
             # so that its node can restart, and offer only ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])

@@ -179,11 +179,10 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
     A node without a fixed name may get a different name at each start. Its unsent messages then stay in the journal of
     its previous name. ``journals`` returns a mapping from the name of each stopped node to its journal file.
     """
-
-    def holding_messages() -> list[tuple[str, Path]]:
-        return [(name, path) for name, path in sorted(journals().items()) if holds_messages(path)]
-
-    for name, path in await in_thread(holding_messages):
+    for name, path in sorted((await in_thread(journals)).items()):
+        # Each journal is a call of its own, so that an exit need not wait for all of them.
+        if not await in_thread(holds_messages, path):
+            continue
         reason = (
             f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
             f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "

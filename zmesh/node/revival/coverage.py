@@ -6,7 +6,7 @@ names further holders when it stops itself. So if A has handed over to B, and B 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from itertools import chain
 
 from zmesh.state.storage import Holders
@@ -14,11 +14,9 @@ from zmesh.state.storage import Holders
 
 def stranded_nodes(stopped: Mapping[str, Holders | None], is_running: Callable[[str], bool]) -> list[str]:
     """Return enough of the ``stopped`` nodes that, with them, running nodes have the state of all."""
-    # Prefer the nodes that have state for which they know no holder, because those must run in any case.
-    order = sorted(stopped, key=lambda name: _is_held(stopped[name], lambda _holder: True))
     held_by: dict[str, list[str]] = {}
     for name, holders in stopped.items():
-        for holder in dict.fromkeys(chain.from_iterable(holders or ())):
+        for holder in chain.from_iterable(holders or ()):
             held_by.setdefault(holder, []).append(name)
     available = {holder for holder in held_by if holder not in stopped and is_running(holder)}
 
@@ -26,19 +24,21 @@ def stranded_nodes(stopped: Mapping[str, Holders | None], is_running: Callable[[
         """Find the nodes that have become available. A node is checked again only if one of its holders has."""
         while candidates:
             name = candidates.pop()
-            if name not in available and _is_held(stopped[name], available.__contains__):
+            if name not in available and _is_held(stopped[name], available):
                 available.add(name)
                 candidates += held_by.get(name, ())
 
     cover(list(stopped))
     stranded = []
-    for name in order:
+    # Prefer the nodes that have state for which they know no holder, because those must run in any case.
+    remaining = [name for name in stopped if name not in available]
+    for name in sorted(remaining, key=lambda name: _is_held(stopped[name], held_by.keys())):
         if name not in available:
             stranded.append(name)
             available.add(name)
-            cover(held_by.pop(name, []))
+            cover(list(held_by.get(name, ())))
     return stranded
 
 
-def _is_held(holders: Holders | None, is_available: Callable[[str], bool]) -> bool:
-    return holders is not None and all(any(map(is_available, nodes)) for nodes in holders)
+def _is_held(holders: Holders | None, available: Set[str]) -> bool:
+    return holders is not None and not any(map(available.isdisjoint, holders))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 from collections.abc import Callable, Collection, Container, Coroutine, Hashable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
@@ -15,18 +16,18 @@ from msgspec.structs import replace
 from zmesh.base.model import has_generated_name, is_worker_node, now_ms
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, start_thread, use_daemon_threads
-from zmesh.base.sqlite.files import with_suffix_added
 from zmesh.errors import KeystoreError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.security import IdentityLock, Keystore, StateFiles
 from zmesh.security.crypto.certificates import Identity
-from zmesh.security.crypto.keys import explained, is_there, read_private, remove, write_private
+from zmesh.security.crypto.keys import remove, write_private
 from zmesh.security.node_identities import INCARNATION, JOURNAL, NameUse
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.storage import Holders
 
+STATE_FILE: Final = StateFiles.of(Path()).weak.name
 HOLDERS_FILE: Final = "holders.json"
 INBOX_INDEX_FILE: Final = "inbox.json"
 
@@ -65,37 +66,52 @@ class KeystoreMachine:
         self._run = run
 
     def is_only_node(self) -> bool:
-        others = [name for name in self._nodes.names() if name != self._own]
-        if not others:
-            return True
-        with self._nodes.guard():
-            return all(self._nodes.use_of(name) is not NameUse.RUNNING for name in others)
+        return all(node.node_id == self._own for node in self._nodes.running())
 
     def scan(self, skipped: Container[str], *, whole_home: bool, also: Collection[str] = ()) -> list[NodeDirectory]:
-        names = self._nodes.names(machine=None if whole_home else machine_of(self._own))
+        nodes = self._nodes
+        machine = machine_of(self._own)
+        names = nodes.names(machine=None if whole_home else machine)
         names += sorted(set(also).difference(names))
-        directories = (self._describe(name) for name in names if name != self._own and name not in skipped)
-        return [directory for directory in directories if directory is not None]
+        names = [name for name in names if name != self._own and name not in skipped]
+        with_state = {name for name in names if nodes.has(name, STATE_FILE)}
+        names = [name for name in names if name in with_state or nodes.has(name, JOURNAL)]
+        if not names:
+            return []
+        others = [name for name in names if machine_of(name) != machine]
+        revoked = self._keystore.revoked_among(others) if others else set()
+        with nodes.guard():
+            return [self._describe(name, has_state=name in with_state) for name in names if name not in revoked]
 
-    def _describe(self, name: str) -> NodeDirectory | None:
-        path = self._nodes.path(name)
+    def _describe(self, name: str, *, has_state: bool) -> NodeDirectory:
         try:
-            has_state = is_there(StateFiles.of(path).weak)
-            if not has_state and not is_there(path / JOURNAL):
-                return None
-            if machine_of(name) != machine_of(self._own) and self._keystore.is_revoked(name):
-                return None
-            with self._nodes.guard():
-                return NodeDirectory(
-                    name,
-                    self._nodes.use_of(name),
-                    is_named_by_user=self.is_named_by_user(name),
-                    has_state=has_state,
-                    holders=_read_holders(path),
-                    journal_version=_version_of(path / JOURNAL),
-                )
+            use = self._nodes.use_of(name)
+            # A missing or damaged record only costs a revival, which writes a new one.
+            stored = self._read_if_current(name, HOLDERS_FILE, _HoldersFile) if has_state else None
+            holders = None if stored is None else stored.holders
+            # The messages of another machine name always wait for that name.
+            is_named_by_user = machine_of(name) != machine_of(self._own) or self.is_named_by_user(name)
+            return NodeDirectory(name, use, is_named_by_user, has_state, holders, self._journal_version_of(name))
         except KeystoreError as error:
             return NodeDirectory(name, NameUse.FREE, error=str(error))
+
+    def _read_if_current(self, name: str, file: str, kind: type[F]) -> F | None:
+        try:
+            stored = json.decode(self._nodes.read(name, file), type=kind)
+            is_current = self._nodes.read(name, INCARNATION) == b"%d" % stored.incarnation
+        except (DecodeError, UnicodeDecodeError, OSError):
+            return None
+        return stored if is_current else None
+
+    def _journal_version_of(self, name: str) -> Hashable:
+        """A value that changes when a process writes to a journal. A killed one may leave only a write-ahead log."""
+        version = []
+        for file in (JOURNAL, f"{JOURNAL}-wal"):
+            if self._nodes.has(name, file):
+                with suppress(OSError):  # Reading the journal reports the error.
+                    status = os.stat(self._nodes.file_of(name, file))
+                    version.append((status.st_size, status.st_mtime_ns))
+        return tuple(version) or None
 
     def is_named_by_user(self, name: str) -> bool:
         if "/" in name:
@@ -107,7 +123,7 @@ class KeystoreMachine:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
-        stored = _read_if_current(self._nodes.path(name) / INBOX_INDEX_FILE, _InboxIndexFile)
+        stored = self._read_if_current(name, INBOX_INDEX_FILE, _InboxIndexFile)
         return None if stored is None else stored.agents
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
@@ -162,27 +178,3 @@ class KeystoreMachine:
     def save_holders(self, holders: Holders) -> None:
         content = _HoldersFile(self._claim.incarnation, holders)
         write_private(self._nodes.path(self._own) / HOLDERS_FILE, json.encode(content))
-
-
-def _read_holders(directory: Path) -> Holders | None:
-    # A missing or damaged record only costs a revival, which writes a new one.
-    stored = _read_if_current(directory / HOLDERS_FILE, _HoldersFile)
-    return None if stored is None else stored.holders
-
-
-def _read_if_current(path: Path, kind: type[F]) -> F | None:
-    with suppress(DecodeError, UnicodeDecodeError, KeystoreError):
-        stored = json.decode(read_private(path) or b"", type=kind)
-        if read_private(path.with_name(INCARNATION)) == b"%d" % stored.incarnation:
-            return stored
-    return None
-
-
-def _version_of(journal: Path) -> Hashable:
-    """A value that changes when a process writes to a journal. A killed one may leave only a write-ahead log."""
-    version = []
-    for path in (journal, with_suffix_added(journal, "-wal")):
-        with explained("read", path), suppress(FileNotFoundError):
-            status = path.stat()
-            version.append((status.st_size, status.st_mtime_ns))
-    return tuple(version) or None

@@ -92,9 +92,10 @@ class Reviver:
         self._initial_sync = initial_sync
         self._weak = weak
         self._durable = durable
-        self._siblings = Siblings(machine, runtime.node_id, None if config.client else groups, runtime.clock)
-        self._problems = SiblingProblems(runtime.incidents)
         self._checks = Tasks(runtime.incidents)
+        directory = None if config.client else groups
+        self._siblings = Siblings(machine, runtime.node_id, directory, runtime.clock, self._checks)
+        self._problems = SiblingProblems(runtime.incidents)
         self._runs: dict[str, _Run] = {}
         self._is_stopping = False
         self.first_reads = FirstReads(self._siblings, self._runs, own_record, runtime, registry, initial_sync, weak)

@@ -12,6 +12,7 @@ from msgspec import Struct
 from zmesh.base.backoff import Backoff
 from zmesh.base.model import has_generated_name
 from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
@@ -23,6 +24,9 @@ from zmesh.security.node_identities import NameUse
 from zmesh.security.policy.enforcer import machine_of
 
 RETRY: Final = Backoff(1.0, 60.0)
+# A scan reads at most this many journals whose messages wait for their node's name. A home can have thousands, so the
+# others are read in the background, and only the users of durable queue groups wait for them.
+MAX_NAMED_JOURNALS: Final = 8
 
 
 class Attempts(Struct):
@@ -69,12 +73,13 @@ class Siblings:
     """
 
     def __init__(
-        self, machine: MachineHome, own: str, groups: GroupDirectory | None, clock: Callable[[], float]
+        self, machine: MachineHome, own: str, groups: GroupDirectory | None, clock: Callable[[], float], tasks: Tasks
     ) -> None:
         self._machine = machine
         self._own = own
         self._groups = groups
         self._clock = clock
+        self._tasks = tasks
         self._scanning = asyncio.Lock()
         self.absent: dict[str, Sibling] = {}
         # The siblings that the registry lists as running programs. Their directories are not read.
@@ -163,9 +168,28 @@ class Siblings:
                     whole_home=self.includes_whole_home,
                     also=self.needed_other_names,
                 )
-                self.absent = {directory.name: await self._update(directory) for directory in found}
+                absent = {directory.name: self._update(directory) for directory in found}
+                unread = list(filter(self._must_read_journal, absent.values()))
+                named = [sibling for sibling in unread if not sibling.delivers]
+                for sibling in (*(each for each in unread if each.delivers), *named[:MAX_NAMED_JOURNALS]):
+                    await self._read_journal(sibling)
+                self.absent = absent
+                self._read_later(named[MAX_NAMED_JOURNALS:])
 
-    async def _update(self, directory: NodeDirectory) -> Sibling:
+    def _read_later(self, siblings: list[Sibling]) -> None:
+        if siblings and self._groups is not None and self._groups.keepers.has_machine_groups.is_set():
+            has_groups = self._groups.keepers.has_machine_groups
+            has_groups.clear()
+            self._tasks.spawn(self._read_journals(siblings)).add_done_callback(lambda _task: has_groups.set())
+
+    async def _read_journals(self, siblings: list[Sibling]) -> None:
+        for sibling in siblings:
+            async with self._scanning:
+                if self._must_read_journal(sibling):
+                    await self._read_journal(sibling)
+        self.check_soon()
+
+    def _update(self, directory: NodeDirectory) -> Sibling:
         name = directory.name
         sibling = self.absent.get(name)
         if sibling is None:
@@ -173,10 +197,12 @@ class Siblings:
             delivers = is_on_machine and not directory.is_named_by_user
             sibling = Sibling(directory, is_on_machine=is_on_machine, delivers=delivers)
         sibling.directory = directory
-        is_outdated = directory.journal_version != sibling.summarized_version or bool(sibling.readings.error)
-        if is_outdated and directory.use is NameUse.FREE and self._clock() >= sibling.readings.retry_at:
-            await self._read_journal(sibling)
         return sibling
+
+    def _must_read_journal(self, sibling: Sibling) -> bool:
+        directory = sibling.directory
+        is_outdated = directory.journal_version != sibling.summarized_version or bool(sibling.readings.error)
+        return is_outdated and directory.use is NameUse.FREE and self._clock() >= sibling.readings.retry_at
 
     async def _read_journal(self, sibling: Sibling) -> None:
         if self._groups is None:

@@ -13,7 +13,7 @@ location. It also manages the small files beside the disk, from which a node not
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -264,6 +264,9 @@ class ReplicaStorage(Protocol):
     def of_all_nodes(self) -> Mapping[str, ReplicaStorage]:
         """The storage of each node of this home directory, by name. Raises ``KeystoreError``."""
 
+    def names_of_replicas(self) -> list[str]:
+        """The nodes of this home directory whose storage exists. Raises ``KeystoreError``."""
+
     def try_lock(self, node_id: str) -> bool:
         """Take the lock that a process must hold to use this storage, if it is free. Raises ``KeystoreError``."""
 
@@ -490,9 +493,11 @@ class ReplicaFileStorage:
     def exists(self) -> bool:
         return self._path.exists() or is_there(member_marker_path(self._path))
 
-    def of_all_nodes(self) -> dict[str, ReplicaFileStorage]:
-        nodes = NodeStore(self._path.parent.parent)
-        return {name: ReplicaFileStorage(StateFiles.of(nodes.path(name)).strong) for name in nodes.names()}
+    def of_all_nodes(self) -> Mapping[str, ReplicaFileStorage]:
+        return _StorageByNode(NodeStore(self._path.parent.parent))
+
+    def names_of_replicas(self) -> list[str]:
+        return NodeStore(self._path.parent.parent).names_with(self._path.name, member_marker_path(self._path).name)
 
     def try_lock(self, node_id: str = "") -> bool:
         """Take the lock if it is free. A caller that will not run the replica passes no name."""
@@ -546,6 +551,25 @@ class ReplicaFileStorage:
 
     def write_founder_marker(self, group_id: bytes) -> None:
         write_private(self._founder_marker, group_id)
+
+
+class _StorageByNode(Mapping[str, ReplicaFileStorage]):
+    """Creates a node's storage object only on request, because a home can have thousands of nodes."""
+
+    def __init__(self, nodes: NodeStore) -> None:
+        self._nodes = nodes
+        self._storages: dict[str, ReplicaFileStorage | None] = dict.fromkeys(nodes.names())
+
+    def __getitem__(self, name: str) -> ReplicaFileStorage:
+        storage = self._storages[name] or ReplicaFileStorage(StateFiles.of(self._nodes.path(name)).strong)
+        self._storages[name] = storage
+        return storage
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._storages)
+
+    def __len__(self) -> int:
+        return len(self._storages)
 
 
 def member_marker_path(path: Path) -> Path:

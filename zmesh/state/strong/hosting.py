@@ -94,7 +94,7 @@ class _HomeScan:
             # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
             with suppress(KeystoreError):
                 self.storage_by_node = storage.of_all_nodes()
-                self.replicas = [name for name, files in self.storage_by_node.items() if files.exists()]
+                self.replicas = storage.names_of_replicas()
                 self._scanned_for = local_nodes, placement.hosts
 
 

@@ -291,6 +291,9 @@ class SimulatedReplicaStorage:
         owners = [host for host in self._host.world.hosts.values() if machine_of(host.identity) == machine]
         return {owner.identity: SimulatedReplicaStorage(self._host, owner) for owner in owners}
 
+    def names_of_replicas(self) -> list[str]:
+        return [name for name, storage in self.of_all_nodes().items() if storage.exists()]
+
     def try_lock(self, node_id: str) -> bool:
         """Lock the replica, unless a running process holds the lock. Returns whether that succeeded."""
         if self._owner.replica_lock is not None:

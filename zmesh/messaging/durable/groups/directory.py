@@ -288,6 +288,7 @@ class GroupDirectory:
                 self._prune_listeners()
             self._listeners[node_id] = self._registry.incarnation_of(node_id)
             _send_groups(outbox, list(self.table.records.values()))
+        await self.keepers.has_machine_groups.wait()
         await self._wait_until_propagated()
         self.keepers.refresh()
         has_quorum = self.keepers.quorum_to_report()
@@ -409,11 +410,15 @@ class DirectoryKeepers:
         # Maps each followed node that has answered to its ``quorum_to_report``.
         self._reported_quorums: dict[str, bool | None] = {}
 
+        # This event is clear while the journals of this machine's stopped nodes are being read for their groups.
+        self.has_machine_groups = asyncio.Event()
+        self.has_machine_groups.set()
         self._has_finished_discovery = False
         self._has_seen_whole_mesh = quorum.remembers_whole_mesh
 
     async def learn(self) -> None:
         """Learn the mesh's groups by exchanging directories with the keepers, unless that has already happened."""
+        await self.has_machine_groups.wait()
         if not self._has_finished_discovery:
             has_met_all = await self._peers.wait_until_complete()
             self._has_finished_discovery = True
