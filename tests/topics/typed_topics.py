@@ -1,4 +1,4 @@
-"""What mypy and pyright must infer for topics. It is checked, and never run."""
+"""What mypy and pyright must infer for topics and messages. It is checked, and never run."""
 
 from typing import Any, assert_type
 
@@ -24,3 +24,9 @@ async def asynchronous(mesh: zmesh.AsyncClient, network: zmesh.AgentNetwork) -> 
     assert_type(await network.topic("level", float).subscribe(), zmesh.Subscription[float])
     async with mesh.topic("level", float).subscribe() as events:
         assert_type(await events.receive(), zmesh.Event[float])
+
+
+async def messages(network: zmesh.AgentNetwork, agent: zmesh.Agent) -> None:
+    await network.send_message(zmesh.AgentMessage(1, zmesh.Capability("shout"), b"hello"))
+    assert_type((await anext(agent)).to_agent, int | None)
+    zmesh.AgentMessage(1, "shout")  # type: ignore[arg-type]

@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from numbers import Real
 from os import PathLike
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -428,7 +429,7 @@ class AgentMessage(msgspec.Struct, gc=False):
     from_agent: int
     """The id of the sending agent."""
     to_agent: int | None = None
-    """The id of the receiving agent, or None for a broadcast."""
+    """The id of the receiving agent, or None for a broadcast. A sender can also pass a ``Capability``."""
     payload: bytes = b""
     """The message's content, of up to ``NetworkConfig.max_message_bytes``."""
     message_type: MessageType = MessageType.COMMAND
@@ -443,6 +444,21 @@ class AgentMessage(msgspec.Struct, gc=False):
     """The message's id, which you can pass to ``AgentNetwork.why``."""
     encoding: Encoding = Encoding.BYTES
     """How the sender has encoded the payload."""
+
+    if TYPE_CHECKING:
+        # The constructor also takes a ``Capability``. The field's type omits it, because a received message has an id.
+        def __init__(
+            self,
+            from_agent: int,
+            to_agent: int | Capability | None = None,
+            payload: bytes = b"",
+            message_type: MessageType = MessageType.COMMAND,
+            timestamp: int = ...,
+            ttl: int = 0,
+            priority: MessagePriority = MessagePriority.NORMAL,
+            message_id: str = ...,
+            encoding: Encoding = Encoding.BYTES,
+        ) -> None: ...
 
     # A received message is an instance of a subclass, which overrides the following defaults.
 

@@ -315,7 +315,7 @@ class AgentManager:
             return outbox
 
         check_open = partial(self.check_open, agent)
-        until_known = partial(self._wait_for_discovery, agent)
+        until_known = partial(self._wait_for_discovery, check_open)
         return Requester(
             agent.agent_id,
             self._plane,
@@ -459,9 +459,13 @@ class AgentManager:
         """Send a message that is neither sealed nor durable, and cache its route."""
         data = checked_payload(payload, self.max_message_bytes)
         if not self._initial_sync.is_synced:
-            options = await self._options_after_discovery(agent, to, options)
+            options = await self._options_after_discovery(partial(self.check_open, agent), to, options)
         if isinstance(to, Capability):
-            return await self._send_by_capability(agent, to, data, options)
+            self.check_open(agent)
+            checked_capability(to.name)
+            agent.route_cache.remember_capability(self.router, agent.agent_id, to)
+            self._agents_with_routes[agent] = None
+            return await self._send_by_capability(agent.agent_id, partial(self.check_open, agent), to, data, options)
         while True:
             self.check_open(agent)
             cached = agent.plain_route(to) if type(to) is int else None
@@ -485,21 +489,26 @@ class AgentManager:
                     raise
                 agent.forget_routes()
 
-    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:
+    async def _send_by_capability(
+        self,
+        from_agent: int,
+        check_open: Callable[[], None],
+        to: Capability,
+        payload: bytes,
+        options: SendOptions,
+        label: Label | None = None,
+    ) -> Receipt:
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
 
         The loop chooses again if some agent has gained room during the wait, or if the chosen agent's node was lost.
+        ``check_open`` raises an error once the sender is closed.
         """
         router = self.router
-        from_agent = agent.agent_id
         ttl_ms = options.ttl_ms
-        self.check_open(agent)
-        checked_capability(to.name)
-        agent.route_cache.remember_capability(router, from_agent, to)
-        self._agents_with_routes[agent] = None
+        message_id, _ = label or ("", 0)
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
-            self.check_open(agent)
+            check_open()
             destination, outbox = router.choose_with_room(to, from_agent)
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
@@ -515,9 +524,9 @@ class AgentManager:
             route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
                 if is_immediate or destination is own_agent:
-                    number: int | None = await self._append(route, payload)
+                    number: int | None = await self._append(route, payload, label)
                 else:
-                    number = await self._append_or_give_up(to, route, payload, own_agent)
+                    number = await self._append_or_give_up(to, route, payload, label, own_agent)
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
                 would_get_same_closed_outbox = outbox.closed is not None and self._is_current(outbox)
@@ -533,15 +542,16 @@ class AgentManager:
             if to.choice in COUNTED:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, count=1)
-            return Receipt(outbox, number)
+            return Receipt(outbox, number, message_id)
 
     async def _append_or_give_up(
-        self, to: Capability, route: Route, payload: bytes, own_agent: Destination | None
+        self, to: Capability, route: Route, payload: bytes, label: Label | None, own_agent: Destination | None
     ) -> int | None:
         """Wait to append a message to a capability. Returns its record number, or None to choose an agent again."""
         # A handler's wait for another agent of its own capability could deadlock, unless a TTL ends that wait.
         if own_agent is not None and not route.ttl_ms:
-            return await self._cyclic_sender.send_to_sibling(self._mailboxes[own_agent.agent_id], to, route, payload)
+            own_mailbox = self._mailboxes[own_agent.agent_id]
+            return await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload, label)
 
         # Only an outbox handles chunks, TTLs and priorities. Other messages wait until any of the agents has room.
         needs_outbox = len(payload) > INLINE_BYTES or route.ttl_ms or route.priority > _NORMAL
@@ -551,7 +561,7 @@ class AgentManager:
             has_found_room = await self.requests.unless_dead(route.outbox, waiting_for_any_agent)
             if has_found_room:
                 return None
-        return await self.requests.unless_dead(route.outbox, self._append(route, payload))
+        return await self.requests.unless_dead(route.outbox, self._append(route, payload, label))
 
     # -- waiting for room ----------------------------------------------------------------------------------------------
 
@@ -679,7 +689,7 @@ class AgentManager:
         """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
         self.check_open(agent)
         from_agent = agent.agent_id
-        options = await self._options_after_discovery(agent, to, options)
+        options = await self._options_after_discovery(partial(self.check_open, agent), to, options)
 
         # Find the node whose key encrypts the message. A durable message may also go to a node that is offline.
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
@@ -751,16 +761,21 @@ class AgentManager:
         """
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
+        if isinstance(to, Capability):
+            await self._wait_for_discovery(partial(self.check_open, agent), to)
+        return await self._store(agent.agent_id, to, data, options)
+
+    async def _store(self, from_agent: int, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
+        """Choose the receiver of a durable message, and put the message into the journal."""
         target = ""  # A message without a target can go to no other agent.
         if isinstance(to, Capability):
-            await self._wait_for_discovery(agent, to)
             target = encode_target(to)
-            to_agent = self.router.choose(to, agent.agent_id).agent_id
+            to_agent = self.router.choose(to, from_agent).agent_id
         else:
             check_agent_id(to)
             to_agent = to
         outbox = self.durable.outbox or await self.durable.open_outbox()
-        return await outbox.submit(agent.agent_id, to_agent, data, options, target)
+        return await outbox.submit(from_agent, to_agent, payload, options, target)
 
     # -- messages that the network sends without an ``Agent`` ----------------------------------------------------------
 
@@ -849,8 +864,10 @@ class AgentManager:
         to, options = _checked_unicast(message, "durable")
         data = checked_payload(message.payload, ATTACHMENT_BYTES, "the limit for durable messages")
         should_flush = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
-        outbox = self.durable.outbox or await self.durable.open_outbox()
-        receipt = await outbox.submit(message.from_agent, to, data, replace(options, is_durable=True), "")
+        from_agent = message.from_agent
+        if isinstance(to, Capability):
+            await self._wait_for_discovery(self._check_joined, to)
+        receipt = await self._store(from_agent, to, data, replace(options, is_durable=True))
         return await self.pacer.flush(receipt) if should_flush else receipt
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
@@ -864,6 +881,10 @@ class AgentManager:
         if to is None:
             data = checked_payload(message.payload, self.max_message_bytes)
             receipt = await self.groups.broadcast_message(from_agent, data, options, label)
+        elif isinstance(to, Capability):
+            data = checked_payload(message.payload, self.max_message_bytes)
+            options = await self._options_after_discovery(self._check_joined, to, options)
+            receipt = await self._send_by_capability(from_agent, self._check_joined, to, data, options, label)
         elif sent := self._message_routes.try_send(from_agent, to, message.payload, options, trace, label):
             receipt = sent
         else:
@@ -908,24 +929,28 @@ class AgentManager:
 
     # -- finding an agent's node ---------------------------------------------------------------------------------------
 
-    async def _wait_for_discovery(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
+    async def _wait_for_discovery(
+        self, check_open: Callable[[], None], to: int | Capability, timeout_s: float = inf
+    ) -> float:
         """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
 
-        The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
-        meanwhile.
+        The node stops looking once every peer has announced its agents. ``check_open`` raises an error if the sender
+        was closed meanwhile.
         """
         check_destination(to)
         if self._initial_sync.is_synced or to in self._homes.unlisted:
             return 0.0
         began = self._runtime.clock()
         await self._initial_sync.wait_for_agent(to, timeout_s)
-        self.check_open(agent)
+        check_open()
         return self._runtime.clock() - began
 
-    async def _options_after_discovery(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
+    async def _options_after_discovery(
+        self, check_open: Callable[[], None], to: int | Capability, options: SendOptions
+    ) -> SendOptions:
         """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
         ttl_ms = options.ttl_ms
-        waited_s = await self._wait_for_discovery(agent, to, ttl_ms / 1000 if ttl_ms else inf)
+        waited_s = await self._wait_for_discovery(check_open, to, ttl_ms / 1000 if ttl_ms else inf)
         if ttl_ms and waited_s:
             return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
         return options
@@ -964,12 +989,12 @@ class AgentManager:
         self.local.close(error)
 
 
-def _checked_unicast(message: AgentMessage, option: str) -> tuple[int, SendOptions]:
+def _checked_unicast(message: AgentMessage, option: str) -> tuple[int | Capability, SendOptions]:
     """Validate a message that is sent with an option that needs one receiver. Returns the receiver and the options."""
     checked_label(message)
     if message.to_agent is None:
         raise UsageError(f"{option}=True does not apply to a broadcast: set the message's to_agent, or omit {option}")
-    check_agent_id(message.to_agent)
+    check_destination(message.to_agent)
     return message.to_agent, SendOptions(message.message_type, message.priority, message.ttl, message.encoding)
 
 

@@ -299,12 +299,14 @@ class Outbox(SendQueue):
             self.flush()
         return number
 
-    async def append_with_credit(self, route: Route, payload: bytes) -> int:
+    async def append_with_credit(self, route: Route, payload: bytes, label: Label | None = None) -> int:
         """Add a message of any size once there is credit, even if its mailbox is full. Returns its number."""
         if len(payload) > INLINE_BYTES:
             route_fields = astuple(route.copy())
-            return await self.send_large(_RouteWithoutMailbox(*route_fields), payload)
+            return await self.send_large(_RouteWithoutMailbox(*route_fields), payload, label)
         await self.wait_for_room(len(payload), route.priority)
+        if label is not None:
+            return self.append_labelled(route, payload, label)
         return self.append(route, payload)
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:

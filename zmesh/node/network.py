@@ -417,7 +417,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         """Queue a message that you have built, with its own id, timestamp and ``ttl`` in ms, and return its receipt.
 
         Args:
-            message: The message. Without a ``to_agent``, it is a broadcast, which takes neither option.
+            message: The message. Its ``to_agent`` is an id, or a ``Capability`` for load balancing. Without one, it is
+                a broadcast, which takes neither option.
             durable: Store the message on a disk before returning, and deliver it even if nodes restart. The store
                 gives the message a new timestamp and a new id, which the receipt has.
             wait_for_ready: Wait until the receiver is reachable: within the ``ttl``, or else ``request_timeout_s``.

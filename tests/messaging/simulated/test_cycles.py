@@ -96,11 +96,16 @@ def by_key(page):
     return zmesh.Capability("crawl", choice=zmesh.Choice.RENDEZVOUS, key=page[:4].hex())
 
 
+def ready_made_for_capability(node, _, page):
+    return node.send_message(zmesh.AgentMessage(1, zmesh.Capability("crawl"), page))
+
+
 WAYS = {
     "id": agent_with(lambda _, agent, page: agent.send(agent.agent_id, page)),
     "ttl": agent_with(lambda _, agent, page: agent.send(agent.agent_id, page, ttl_ms=20_000)),
     "ready-made": agent_with(lambda node, agent, page: node.send_message(zmesh.AgentMessage(1, agent.agent_id, page))),
     "capability": agent_with(lambda _, agent, page: agent.send(zmesh.Capability("crawl"), page)),
+    "ready-made for a capability": agent_with(ready_made_for_capability),
     "key": agent_with(lambda _, agent, page: agent.send(by_key(page), page)),
     "queue of agents": agent_with(lambda _, agent, page: agent.publish("links", page)),
     "queue": subscriber_with(queue="crawlers"),
@@ -130,6 +135,7 @@ async def start_members(mesh, way, nodes, visit, concurrency=1):
         ("ready-made", "a"),
         ("capability", "a"),
         ("capability", "ab"),
+        ("ready-made for a capability", "aab"),
         ("key", "aab"),
         ("queue of agents", "ab"),
         ("queue", "a"),

@@ -35,7 +35,7 @@ async def send_without_agent(network, agent, to, limit_s):
 
 
 async def send_message(network, agent, to, limit_s, **options):
-    message = zmesh.AgentMessage(agent.agent_id, 7, b"x", ttl=int(limit_s * 1000))
+    message = zmesh.AgentMessage(agent.agent_id, to, b"x", ttl=int(limit_s * 1000))
     await (await network.send_message(message, wait_for_ready=True, **options)).handled()
 
 

@@ -75,15 +75,19 @@ class CyclicSender:
         message_count = mailbox.backlog.load + self._local_outbox.unacknowledged
         return size + message_count * MESSAGE_OVERHEAD_BYTES
 
-    async def send_to_sibling(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
+    async def send_to_sibling(
+        self, sender: Mailbox, to: Capability, route: Route, payload: bytes, label: Label | None
+    ) -> int:
         """Append a message for another agent of the sender's capability. Raises ``MailboxFull`` or ``PeerLost``."""
         if route.outbox is self._local_outbox:
-            return await self.send_locally(sender, route, payload)
+            return await self.send_locally(sender, route, payload, label)
         with self._limiter.graph.waiting(sender.agent_id, partial(_receivers_of, route)):
-            sending = self._send_to_peer(sender, to, route, payload)
+            sending = self._send_to_peer(sender, to, route, payload, label)
             return await self._plane.requests.unless_dead(route.outbox, sending)
 
-    async def _send_to_peer(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
+    async def _send_to_peer(
+        self, sender: Mailbox, to: Capability, route: Route, payload: bytes, label: Label | None
+    ) -> int:
         """Send to a sibling on another node. Raises ``MailboxFull`` if the wait for credit is a deadlock.
 
         For example, the handlers of A and B send to each other, and both mailboxes are full. A waits for room in B's
@@ -105,7 +109,7 @@ class CyclicSender:
         if not is_holding_back_senders():
             mailbox_room = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
             await wait_unless(mailbox_room, is_holding_back_senders)
-        number = await wait_unless(outbox.append_with_credit(route, payload), is_deadlocked)
+        number = await wait_unless(outbox.append_with_credit(route, payload, label), is_deadlocked)
         if number is None:
             problem = f"the buffers of node {outbox.origin.node_id} are full"
             raise cycle_error(sender, f"the capability {to.name!r}", problem)
