@@ -13,10 +13,10 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import griffe
 
@@ -211,19 +211,56 @@ def _defined(found: griffe.Object | griffe.Alias) -> griffe.Object:
     return found.final_target if isinstance(found, griffe.Alias) else found
 
 
-def _api_entry(package: griffe.Object | griffe.Alias, page: Path, directive: re.Match[str]) -> str:
-    """The signature, summary and source file of a public name, and the signature and summary of each member."""
-    name = directive["path"].rpartition(".")[2]
-    target = _defined(package[directive["path"].removeprefix("zmesh.")])
+class _ApiEntry(NamedTuple):
+    """A public name on a page of the API, with the members that its directive selects."""
+
+    page: Path
+    name: str
+    target: griffe.Object
+    members: dict[str, griffe.Object]
+
+    @classmethod
+    def of(cls, package: griffe.Object | griffe.Alias, page: Path, directive: re.Match[str]) -> _ApiEntry:
+        target = _defined(package[directive["path"].removeprefix("zmesh.")])
+        members = target.all_members if target.is_class else {}
+        chosen = re.findall(r"\w+", directive["options"].partition("members:")[2])
+        names = chosen or [each for each in members if not each.startswith("_")]
+        name = directive["path"].rpartition(".")[2]
+        return cls(page, name, target, {each: _defined(members[each]) for each in names})
+
+    def link_from(self, page: Path) -> str:
+        file_name = "" if page == self.page else self.page.name
+        return f"[`{self.name}`]({file_name}#{self.name.lower()})"
+
+
+def _describing_entries(entries: Sequence[_ApiEntry]) -> dict[str, _ApiEntry]:
+    """Map each member's path to the entry that describes it: that of its own class, or else of its first subclass."""
+    found: dict[str, _ApiEntry] = {}
+    for entry in entries:
+        for member in entry.members.values():
+            if member.parent is entry.target or member.path not in found:
+                found[member.path] = entry
+    return found
+
+
+def _api_entry(
+    package: griffe.Object | griffe.Alias, describing: Mapping[str, _ApiEntry], page: Path, directive: re.Match[str]
+) -> str:
+    """The signature, summary and source file of a public name, and its members. Inherited members are only linked."""
+    entry = _ApiEntry.of(package, page, directive)
+    target = entry.target
     source = Path(str(target.filepath)).resolve()
     link = f"[{source.relative_to(ROOT.resolve())}]({os.path.relpath(source, page.parent.resolve())})"
-    lines = [f"<!-- ::: {directive['path']}{directive['options']} -->", "", f"### `{name}`", ""]
-    lines += ["```py", _signature(name, target, LINE_LENGTH), "```", "", f"{_summary(target)} Source: {link}", ""]
-    members = target.all_members if target.is_class else {}
-    chosen = re.findall(r"\w+", directive["options"].partition("members:")[2])
-    for member_name in chosen or [each for each in members if not each.startswith("_")]:
-        member = _defined(members[member_name])
-        lines += [f"- `{_signature(member_name, member)}`\\", f"  {_summary(member)}"]
+    lines = [f"<!-- ::: {directive['path']}{directive['options']} -->", "", f"### `{entry.name}`", ""]
+    lines += ["```py", _signature(entry.name, target, LINE_LENGTH), "```", "", f"{_summary(target)} Source: {link}", ""]
+    inherited: dict[str, list[str]] = {}
+    for name, member in entry.members.items():
+        other = describing[member.path]
+        if other.target is target:
+            lines += [f"- `{_signature(name, member)}`\\", f"  {_summary(member)}"]
+        else:
+            inherited.setdefault(other.link_from(page), []).append(f"`{name}`")
+    lines += [f"- As in {other_link}: {', '.join(names)}." for other_link, names in inherited.items()]
     return "\n".join(lines).rstrip() + "\n\n"
 
 
@@ -231,8 +268,11 @@ def api_pages() -> Iterator[tuple[Path, str]]:
     """Each page of the Python API, with its entries generated again."""
     extensions = griffe.load_extensions(str(ROOT / "docs" / "api_extension.py"))
     package = griffe.load("zmesh", search_paths=[ROOT], extensions=extensions)
-    for page in sorted((PAGES / "api").glob("*.md")):
-        yield page, API_ENTRY.sub(partial(_api_entry, package, page), page.read_text("utf-8"))
+    texts = {page: page.read_text("utf-8") for page in sorted((PAGES / "api").glob("*.md"))}
+    entries = [_ApiEntry.of(package, page, each) for page, text in texts.items() for each in API_ENTRY.finditer(text)]
+    describing = _describing_entries(entries)
+    for page, text in texts.items():
+        yield page, API_ENTRY.sub(partial(_api_entry, package, describing, page), text)
 
 
 def main() -> int:
