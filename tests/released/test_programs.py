@@ -105,7 +105,7 @@ async def test_a_released_program_prints_the_same_today(tmp_path, commit):
 @in_loop
 async def test_a_worker_can_be_upgraded_in_the_middle_of_a_job(tmp_path, commit, monkeypatch):
     # This program crashes in a loop over a set. The order that a released worker had with a random seed is lost, so
-    # the job would be blocked until an operator lets it continue, as docs/upgrading.md says.
+    # the job would be blocked until an operator lets it continue (docs/upgrading-older-versions.md).
     if commit == "24b7f1a7":
         monkeypatch.setenv("PYTHONHASHSEED", "7")
     release = source_of(commit, tmp_path)

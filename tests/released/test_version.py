@@ -25,9 +25,9 @@ def test_every_recorded_release_has_a_version():
     assert {path.parent for path in Path(__file__).parent.glob("*/surface.json")} == set(RELEASES)
 
 
-@pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])
-def test_each_version_after_the_first_has_one_section(page):
-    text = (ROOT / page).read_text(encoding="utf-8")
+@pytest.mark.parametrize("pages", [["CHANGELOG.md"], ["docs/upgrading.md", "docs/upgrading-older-versions.md"]])
+def test_each_version_after_the_first_has_one_section(pages):
+    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
     sections = re.findall(r"^## (?:Upgrading to )?(\d+\.\d+)", text, re.MULTILINE)
     expected = [version.rpartition(".")[0] for version in reversed(ALL_VERSIONS[1:])]
     assert sections[: len(expected)] == expected
