@@ -56,7 +56,8 @@ def test_every_repeated_path_exists():
 def runs_with(parts, file, markers):
     """The transport of each run of these parts that selects a test of the standard tier with these markers."""
     values = {name: name in (*markers, "standard") for name in ("standard", "computes", "system")}
-    return [each.transport for each in run.plan("standard", parts, [file]) if eval(each.markers, values)]  # noqa: S307
+    runs = run.plan("standard", parts, [file])
+    return [each.transport for each in runs if eval(each.markers, values)]  # noqa: S307  # pytest's marker expression
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ collecting them with the others.
 
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -144,7 +145,7 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             with linux.terminal("python worker.py") as worker:
                 assert windows.run("python planner.py") == "agent 2 stored b'HELLO'\n"
                 worker.type(CTRL_C)
-                worker.wait()
+                assert worker.wait() == -signal.SIGINT
             pc.type("say from-windows\r")
             server.expect("from-windows")
             server.type("say from-linux\n")

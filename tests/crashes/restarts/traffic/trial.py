@@ -80,7 +80,8 @@ class TrafficTrial:
         if Kind.ACTOR in self._plan.load.kinds:
             await self._run_on_server(self._server.record_actor_calls())
         deadline = self._now + DELIVERY_S
-        while self._now < deadline and any(invariants.check_delivery(self.history)):  # noqa: ASYNC110  # Other loops.
+        # The receivers run on other simulated event loops, which cannot set an event of this one.
+        while self._now < deadline and any(invariants.check_delivery(self.history)):  # noqa: ASYNC110  # See above.
             await asyncio.sleep(1.0)
 
     @property
