@@ -98,8 +98,8 @@ class InitialSync:
         self._publishing = asyncio.Lock()
         # A supervisor sets this while its first workers are starting.
         self.awaits_workers = False
-        # This is set while first reads wait for deferred state, so that they all share one timeout.
-        self._deferred_state_due: float | None = None
+        # First reads have waited in vain for the deferred state of these processes, each a name and an incarnation.
+        self._overdue_state: set[tuple[str, int]] = set()
         self.expected_records = ExpectedRecords(registry, clock, least_wait_s)
 
     # -- the progress of the sync --------------------------------------------------------------------------------------
@@ -257,18 +257,20 @@ class InitialSync:
         async with self._publishing:
             await self._wait(lambda: not self.awaits_workers, self._subscribers_due - self._clock())
 
-    async def wait_for_deferred_state(self) -> None:
-        """Wait while a node, possibly this one, revives the stopped nodes whose state it did not need alone."""
+    def is_state_deferred(self) -> bool:
+        """Whether a node, possibly this one, has yet to revive the stopped nodes whose state it did not need alone."""
+        return bool(self._deferring_processes())
 
-        def is_available() -> bool:
-            return not any(record.has_deferred_state for record in self._registry.records_up())
+    async def wait_for_deferred_state(self) -> bool:
+        """Wait while ``is_state_deferred``. Returns False at the timeout, after which those nodes no longer count."""
+        await self._wait(lambda: not self.is_state_deferred(), DEFERRED_STATE_S)
+        overdue = self._deferring_processes()
+        self._overdue_state |= overdue
+        return not overdue
 
-        if not is_available():
-            if self._deferred_state_due is None:
-                self._deferred_state_due = self._clock() + DEFERRED_STATE_S
-            await self._wait(is_available, self._deferred_state_due - self._clock())
-        if is_available():
-            self._deferred_state_due = None
+    def _deferring_processes(self) -> set[tuple[str, int]]:
+        records = self._registry.records_up()
+        return {(each.node_id, each.incarnation) for each in records if each.has_deferred_state} - self._overdue_state
 
     def _is_reloading(self) -> bool:
         """Whether a reload is in progress that this node should wait for.

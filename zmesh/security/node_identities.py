@@ -672,9 +672,7 @@ class NodeIssuer:
         """Whether a stored node is named after this machine, such as ``desk`` or ``desk-2`` on machine ``desk``."""
         if self._nodes.is_stored(self.machine):
             return True
-        return any(
-            is_named_after(name, self.machine) for name in self.own_names()
-        )
+        return any(is_named_after(name, self.machine) for name in self.own_names())
 
     def is_enrolled(self, at_ms: int) -> bool:
         """Whether this machine has a CA-issued certificate that is valid at the time ``at_ms``."""

@@ -118,9 +118,15 @@ class RetainedMerger:
         self._tasks[pattern] = self._runtime.tasks.supervise(
             "merger of retained values", partial(self._run, pattern, was_read, joined)
         )
-        await self._node.initial_sync.wait_for_deferred_state()
+        timeout_s = self._runtime.with_min_wait(FIRST_READ_S)
+        initial_sync = self._node.initial_sync
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._runtime.with_min_wait(FIRST_READ_S)):
+            async with asyncio.timeout(timeout_s) as timeout:
+                await initial_sync.wait_until_complete()
+                if initial_sync.is_state_deferred():
+                    timeout.reschedule(None)
+                    await initial_sync.wait_for_deferred_state()
+                    timeout.reschedule(self._runtime.loop.time() + timeout_s)
                 await was_read.wait()
 
     def unfollow(self, pattern: str) -> None:
