@@ -10,6 +10,13 @@ case once, and a time is compared only with others from the same round.
 ``--against`` names another checkout of zmesh, and measures ``node`` and ``hello`` with that version too. All nodes use
 the default settings, unless ``ZMESH_*`` variables override them.
 
+``--directories 1000`` instead measures a start beside the directories of old jobs, and beside unused state:
+
+- ``spent/N``: N directories whose state was handed over, and ``spent journals/N`` with empty journals too. The case
+  ``no directories`` is the same program without them.
+- ``killed/N``: a fiftieth and a twentieth as many, which must all be revived. ``killed/N again`` is the next start.
+- ``stateless``: a program that uses no state, beside 40 MB of it. ``stateless alone`` has an empty home.
+
 ``--stopped`` measures instead what a machine's stopped nodes cost, with a program that increments a counter:
 
 - ``settled``: three stopped nodes have state and journals, but nothing to hand over. ``--against`` applies here too.
@@ -28,7 +35,7 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -127,6 +134,54 @@ async def main(count):
 
 zmesh.run(main(int(sys.argv[1])))
 """
+# Each job gets the files of the first node, and names the previous job as the holder of its state.
+OLD_JOBS = """
+import json, pathlib, shutil, sys, time, zmesh.security
+
+async def main(count, kind):
+    async with zmesh.AgentNetwork() as network:
+        await network.state.counter("visits").add()
+        if kind == "spent journals":
+            await network.dead_letters()  # This creates the journal.
+        holder = network.node_id
+        keystore = zmesh.security.Keystore(network.config.home, network.config.mesh_name)
+    files = list(keystore.state_files()[holder].weak.parent.glob("*.sqlite"))
+    for number in range(count):
+        claim = keystore.claim(f"job-{number}", client=False, now_ms=time.time_ns() // 10**6)
+        directory = claim.journal.parent
+        for path in files:
+            shutil.copy(path, directory)
+        if kind != "killed":
+            holders = directory / "holders.json"
+            holders.touch(0o600)
+            holders.write_text(json.dumps({"incarnation": claim.incarnation, "holders": [[holder]]}))
+        holder = claim.identity.node_id
+        claim.release()
+    print(count)
+
+zmesh.run(main(int(sys.argv[1]), sys.argv[2]))
+"""
+INDEX = """
+import os, zmesh
+
+async def main():
+    async with zmesh.AgentNetwork(node_id="indexer") as network:
+        for number in range(160):
+            await network.state.put(f"index/{number}", os.urandom(256 * 1024))
+    print(number)
+
+zmesh.run(main())
+"""
+STATELESS = """
+import os, zmesh
+
+async def main():
+    async with zmesh.AgentNetwork(node_id=f"ping-{os.getpid()}") as network:
+        await network.register_agent(1)
+        print(1)
+
+zmesh.run(main())
+"""
 
 PROGRAMS = {"bare": BARE, "--version": VERSION, "hello": HELLO, "connect": CONNECT}
 # Each goal limits the ratio of a metric in two cases.
@@ -141,6 +196,10 @@ GOALS = (
 # A node's memory is read this long after its banner, so that it includes what the node loads in the background.
 SETTLING_S = 1.5
 PROGRAMS_AT_ONCE = 4
+# A start beside spent directories may take this much longer than one without them.
+SPENT_GOAL = 1.2
+# Descriptors, threads and memory are sampled at this interval.
+SAMPLE_S = 0.01
 # Each run of the case ``stranded`` needs its own preparation, and its result is far above the noise.
 MAX_STRANDED_RUNS = 5
 TIMEOUT_S = 120.0
@@ -255,6 +314,56 @@ def _measure_recovery(stack: ExitStack, against: Path | None, runs: int, backlog
     return results
 
 
+def _measure_peaks(start: Start, program: str) -> Measured:
+    began = time.perf_counter()
+    peaks = {"descriptors": 0.0, "threads": 0.0, "peak_mb": 0.0}
+    with start("-c", program) as process:
+        while process.poll() is None:
+            # A process that is just ending has no such figures.
+            with suppress(OSError, KeyError):
+                sample = {
+                    "descriptors": len(os.listdir(f"/proc/{process.pid}/fd")),
+                    "threads": len(os.listdir(f"/proc/{process.pid}/task")),
+                    "peak_mb": memory_kib(process.pid, "VmHWM") / 1024,
+                }
+                peaks = {metric: max(peak, sample[metric]) for metric, peak in peaks.items()}
+            time.sleep(SAMPLE_S)
+    if process.returncode:
+        raise SideFailed(f"this program has failed: {program}")
+    return peaks | {"end_s": time.perf_counter() - began}
+
+
+def _measure_stateless(start: Start, directory: Path) -> Measured:
+    def stored_mb() -> float:
+        return sum(path.stat().st_size for path in directory.glob("home/*/nodes/*/*")) / 2**20
+
+    before_mb = stored_mb()
+    return _measure_peaks(start, STATELESS) | {"stored_mb": stored_mb() - before_mb}
+
+
+def _measure_directories(stack: ExitStack, runs: int, count: int) -> dict[str, list[Measured]]:
+    def beside(jobs: int, kind: str) -> Start:
+        start = _python_of(HERE, stack)
+        _run_program(start, OLD_JOBS, jobs, kind)
+        return start
+
+    cases = {"no directories": partial(_measure_program, beside(0, "spent"), COUNT)}
+    for kind in "spent", "spent journals":
+        cases[f"{kind}/{count}"] = partial(_measure_program, beside(count, kind), COUNT)
+    for name in "stateless alone", "stateless":
+        directory = workplace(stack)
+        start = partial(start_python, directory, {"PYTHONPATH": str(HERE)})
+        if name == "stateless":
+            _run_program(start, INDEX)
+        cases[name] = partial(_measure_stateless, start, directory)
+    results = _measure_rounds(cases, runs)
+    for jobs in count // 50, count // 20:
+        start = beside(jobs, "killed")
+        results[f"killed/{jobs}"] = [_measure_peaks(start, COUNT)]
+        results[f"killed/{jobs} again"] = [_measure_peaks(start, COUNT)]
+    return results
+
+
 def _count_directories(stack: ExitStack, programs: int) -> Measured:
     """The first program creates the mesh, and the last one checks that all increments have lasted."""
     directory = workplace(stack)
@@ -271,6 +380,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--runs", type=runner.at_least(1), default=11, help="default: 11")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="a checkout of another version")
     mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--directories", type=runner.at_least(50), help="measure starts beside so many old directories")
     mode.add_argument(
         "--stopped",
         type=runner.at_least(10),
@@ -282,13 +392,15 @@ def main(argv: list[str]) -> int:
     mode.add_argument("--programs", type=runner.at_least(2), help="count the directories that so many programs leave")
     runner.add_json_option(parser)
     options = parser.parse_args(argv)
-    if options.programs and options.against:
-        parser.error("--against cannot be combined with --programs")
+    if (options.programs or options.directories) and options.against:
+        parser.error("--against cannot be combined with --programs or --directories")
     with ExitStack() as stack:
         if options.programs:
             results = {f"{options.programs} programs": [_count_directories(stack, options.programs)]}
         elif options.stopped:
             results = _measure_recovery(stack, options.against, options.runs, options.stopped)
+        elif options.directories:
+            results = _measure_directories(stack, options.runs, options.directories)
         else:
             results = _measure_starts(stack, options.against, options.runs)
     samples = Samples()
@@ -296,7 +408,8 @@ def main(argv: list[str]) -> int:
         for metric, value in (item for run in runs for item in run.items()):
             samples.add(metric, name, value)
     samples.show()
-    for metric, name, base, goal in GOALS:
+    spent = [("answer_s", name, "no directories", SPENT_GOAL) for name in results if name.startswith("spent")]
+    for metric, name, base, goal in (*GOALS, *spent):
         if base in results:
             ratios = samples.ratios(metric, name, base)
             print(f"{metric}, {name} / {base}: {spread(ratios)}  {verdict(statistics.median(ratios), goal)}")

@@ -447,10 +447,11 @@ def test_idle_measures_a_node_with_workers(tmp_path: Path) -> None:
     ("arguments", "cases"),
     [
         (["--runs", 1], {"node", "hello", "connect"}),
+        (["--runs", 1, "--directories", 50], {"spent/50", "spent journals/50", "killed/2 again", "stateless"}),
         (["--runs", 1, "--stopped", 20], {"settled", "stranded", "recovered", "outbox/2", "inbox/20"}),
         (["--programs", 10], {"10 programs"}),
     ],
-    ids=["starts", "stopped", "programs"],
+    ids=["starts", "directories", "stopped", "programs"],
 )
 def test_start_measures_its_cases(arguments: list[object], cases: set[str], tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("ZMESH_LISTEN", "tcp://127.0.0.1:0")
