@@ -1,7 +1,10 @@
 """Revivals with real directories, locks and threads."""
 
 import asyncio
+import json
 import os
+import shutil
+import threading
 import time
 from contextlib import asynccontextmanager
 
@@ -12,9 +15,12 @@ from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
+from zmesh.node.revival.real_machine import KeystoreMachine
+from zmesh.node.revival.siblings import MAX_NAMED_JOURNALS
 from zmesh.security import Keystore
 from zmesh.security.crypto.keys import write_private
 from zmesh.security.node_identities import NameUse
+from zmesh.tools.node_lifecycle import recover_machine_state
 
 
 def directory(home, name):
@@ -43,7 +49,7 @@ async def during_revival(home):
     name = await strand(home)
     (directory(home, name) / "holders.json").unlink()
     async with Mesh(home) as mesh:
-        await mesh.node(None)
+        await read(await mesh.node(None))
         yield mesh, name
 
 
@@ -102,6 +108,7 @@ async def test_backup_and_dead_letters_reach_the_files_of_a_revived_node(home, t
     name = await strand(home)
     async with Mesh(home) as mesh:
         network = await mesh.node(None)
+        await read(network)
         node = node_of(network)
         await until(lambda: node.registry.table.is_gone(name), "the first revival has ended")
         # This revival lasts until its name is recalled.
@@ -134,6 +141,7 @@ async def test_damaged_directory_is_reported_kept_and_tried_again(home, file, ca
     path.write_bytes(b"damaged" * 1000)
     async with Mesh(home) as mesh:
         network = await mesh.node(None)
+        await read(network)
         receiver = await network.register_agent(9)
         assert "has not handed over" not in caplog.text, "the start has waited for the damaged node"
         (problem,) = failures(network)
@@ -152,6 +160,7 @@ async def test_damaged_state_file_is_reported_and_kept(home):
     (directory(home, name) / "state.sqlite").write_bytes(b"damaged" * 1000)
     async with Mesh(home) as mesh:
         network = await mesh.node(None)
+        await read(network)
         await until(lambda: any(name in each.reason for each in network.past_incidents()), "it is reported")
     assert b"damaged" * 1000 in [path.read_bytes() for path in directory(home, name).glob("state.sqlite*")]
 
@@ -163,6 +172,65 @@ async def test_damaged_or_outdated_list_of_holders_is_not_believed(home, content
     (directory(home, name) / "holders.json").write_bytes(content)
     async with Mesh(home) as mesh:
         assert await read(await mesh.node(None)) == b"done"
+
+
+def copy_directory(home, source, name):
+    """Give a new name the files of the stopped node ``source``, and record that ``source`` has its state."""
+    claim = Keystore(home, "default").claim(name, client=False, now_ms=now_ms())
+    claim.release()
+    for path in directory(home, source).glob("*.sqlite"):
+        shutil.copy(path, directory(home, name))
+    holders = {"incarnation": claim.incarnation, "holders": [[source]]}
+    write_private(directory(home, name) / "holders.json", json.dumps(holders).encode())
+
+
+@pytest.mark.parametrize("jobs", [3, 30])
+@in_loop
+async def test_start_beside_spent_directories_revives_none_and_waits_for_few_journals(home, monkeypatch, jobs):
+    async with Mesh(home) as mesh:
+        network = await mesh.node("indexer")
+        await network.state.put("plan", b"done")
+        await network.dead_letters()  # This creates the journal.
+    for number in range(jobs):
+        copy_directory(home, "indexer", f"job-{number}")
+    async with Mesh(home) as mesh:
+        billing = await mesh.node("shop")
+        await billing.topic("orders", str).subscribe(queue="billing", durable=True)
+    incarnations = {path: path.read_text() for path in home.glob("*/nodes/job-*/incarnation")}
+
+    # The journal with the group comes last, and the disk is slow beyond the first few.
+    summarize = KeystoreMachine.summarize_journal
+    names = []
+    has_joined = threading.Event()
+
+    def summarize_slowly(machine, name):
+        names.append(name)
+        if len(names) > MAX_NAMED_JOURNALS:
+            assert has_joined.wait(PATIENCE_S)
+        return summarize(machine, name)
+
+    monkeypatch.setattr(KeystoreMachine, "summarize_journal", summarize_slowly)
+    async with Mesh(home) as mesh:
+        network = await mesh.node("indexer")
+        assert await read(network) == b"done"
+        has_joined.set()
+        await network.topic("orders", str).publish("tea", durable=True)
+        orders = await network.topic("orders", str).subscribe(queue="billing", durable=True)
+        assert (await orders.receive(PATIENCE_S)).value == "tea"
+    assert len(incarnations) == jobs
+    assert {path: path.read_text() for path in incarnations} == incarnations
+
+
+@in_loop
+async def test_zmesh_node_revives_although_it_uses_no_state_and_has_no_peer(home):
+    name = await strand(home)
+    incarnation = directory(home, name) / "incarnation"
+    stopped_at = incarnation.read_text()
+    async with Mesh(home) as mesh:
+        network = await mesh.node(None)
+        assert incarnation.read_text() == stopped_at
+        await recover_machine_state(network)
+        assert json.loads((directory(home, name) / "holders.json").read_text())["holders"] == [[network.node_id]]
 
 
 @in_loop

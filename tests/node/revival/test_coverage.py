@@ -1,3 +1,5 @@
+from itertools import pairwise
+
 import pytest
 
 from zmesh.node.revival.coverage import stranded_nodes
@@ -18,3 +20,11 @@ from zmesh.node.revival.coverage import stranded_nodes
 )
 def test_stranded_nodes(stopped, expected):
     assert stranded_nodes(stopped, lambda name: name == "up") == expected
+
+
+@pytest.mark.parametrize("length", [10, 1000, 10_000])
+@pytest.mark.parametrize("step", [1, -1])
+def test_chain_of_any_length_and_order_needs_only_its_end(length, step):
+    names = [f"job-{number}" for number in range(length)]
+    stopped = {name: ((holder,),) for name, holder in pairwise(names)} | {names[-1]: ((),)}
+    assert stranded_nodes(dict(list(stopped.items())[::step]), lambda _name: False) == [names[-1]]
