@@ -314,7 +314,7 @@ def _measure_recovery(stack: ExitStack, against: Path | None, runs: int, backlog
     return results
 
 
-def _measure_peaks(start: Start, program: str) -> Measured:
+def _measure_peaks(start: Start, program: str) -> dict[str, float]:
     began = time.perf_counter()
     peaks = {"descriptors": 0.0, "threads": 0.0, "peak_mb": 0.0}
     with start("-c", program) as process:
@@ -352,7 +352,7 @@ def _measure_directories(stack: ExitStack, runs: int, count: int) -> dict[str, l
         cases[f"{kind}/{count}"] = partial(_measure_program, beside(count, kind), COUNT)
     for name in "stateless alone", "stateless":
         directory = workplace(stack)
-        start = partial(start_python, directory, {"PYTHONPATH": str(HERE)})
+        start: Start = partial(start_python, directory, {"PYTHONPATH": str(HERE)})
         if name == "stateless":
             _run_program(start, INDEX)
         cases[name] = partial(_measure_stateless, start, directory)

@@ -6,7 +6,8 @@ names further holders when it stops itself. So if A has handed over to B, and B 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping
+from collections.abc import Set as AbstractSet
 from itertools import chain
 
 from zmesh.state.storage import Holders
@@ -40,5 +41,5 @@ def stranded_nodes(stopped: Mapping[str, Holders | None], is_running: Callable[[
     return stranded
 
 
-def _is_held(holders: Holders | None, available: Set[str]) -> bool:
+def _is_held(holders: Holders | None, available: AbstractSet[str]) -> bool:
     return holders is not None and not any(map(available.isdisjoint, holders))
