@@ -245,6 +245,17 @@ async def test_killed_nodes_are_revived_once_and_few_at_a_time(mesh, jobs):
     assert (len(desk.revivals), desk.revived_by.peak) == (jobs, min(jobs, MAX_RUNS))
 
 
+@directed
+async def test_stopped_node_frees_its_copies_without_the_garbage_collector(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    program = await start(mesh, desk)
+    await program.put("plan", b"done")
+    copies = node_of(program.network).state_host.weak.copies
+    assert copies
+    await program.stop()
+    assert not copies
+
+
 @pytest.mark.parametrize("done", [1, 4, 9])
 @directed
 async def test_start_repeats_no_hand_over_of_a_start_that_was_killed(mesh, done):
