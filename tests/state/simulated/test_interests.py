@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -13,7 +14,7 @@ from zmesh.state.channel import MAX_QUEUED_BYTES
 from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import ItemKind, shard_of
-from zmesh.testing import Rule
+from zmesh.testing import Delay, Rule
 
 KEY = "parcels"
 NEIGHBOUR = next(key for key in map("key/{}".format, range(9999)) if shard_of(key) == shard_of(KEY))
@@ -173,3 +174,54 @@ async def test_a_reader_catches_up_when_its_home_has_dropped_the_answer_to_its_d
             await asyncio.sleep(0.2)
     await asyncio.sleep(10.0)
     assert (await robot.call(register.value))[0] == number
+
+
+async def seconds_to_confirm(mesh: DirectedMesh, robot: DirectedNode) -> float:
+    """How long the robot waits for the depot's writes, as it does before its first read."""
+    began_at = mesh.now
+    await robot.call(node_of(robot.network).state_host.weak.replicator.confirm_merged, shard_of(KEY), ["depot"])
+    return mesh.now - began_at
+
+
+@directed
+async def test_a_copy_that_begins_to_filter_does_not_wait_for_the_writes_that_it_leaves_out(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh)
+    weak = node_of(robot.network).state_host.weak
+    use = weak.use_of(KEY)
+    await robot.call(weak.readable, use)
+    await asyncio.sleep(1.0)
+    copy_of(depot).shard.context.add(Dot("unrelated~1", 1))
+    await add(depot, 0)
+    await asyncio.sleep(0.02)
+
+    async def filter_after_the_first_answer() -> None:
+        await weak.replicator.wait_for_message()
+        use.age_needs()
+        use.age_needs()
+        weak.replicator.follow(use)
+        await weak.replicator.confirm_merged(use.number, ["depot"])
+
+    began_at = mesh.now
+    await asyncio.gather(
+        robot.call(weak.replicator.confirm_merged, use.number, ["depot"]), robot.call(filter_after_the_first_answer)
+    )
+    assert mesh.now - began_at < 0.5
+    assert "unrelated~1" not in copy_of(robot).shard.context.replica_ids
+
+
+@partial(directed, longest_s=200.0)
+async def test_nobody_waits_for_a_copy_that_has_been_dropped(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh, has_many_writers=False)
+    # Nothing is dropped before the first epoch, which a quorum operation begins.
+    await depot.call(depot.network.state.get, "other", consistency=zmesh.ConsistencyLevel.QUORUM)
+    await asyncio.sleep(55.0)
+    with mesh.rules(Rule(("depot",), ("robot",), delay=Delay.fixed(0.2))):
+        while shard_of(KEY) in node_of(robot.network).state_host.weak.copies:
+            assert await seconds_to_confirm(mesh, robot) < 0.5
+
+
+@directed
+async def test_nobody_waits_for_the_answer_of_a_killed_replica(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh, has_many_writers=False)
+    depot.host.kill()
+    assert await seconds_to_confirm(mesh, robot) < 1.5

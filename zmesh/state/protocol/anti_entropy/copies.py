@@ -214,6 +214,17 @@ class ShardCopy(Struct):
             return False
         return peer.may_differ or self.catches_up_with(node) or not self.shard.context.includes(peer.context)
 
+    def has_writes_of(self, node: str, answer: PeerCopy | None) -> bool:
+        """Whether this copy has the writes that a node's answer has shown. None means that the node has no copy.
+
+        The node's latest digest counts too. If this copy has begun to filter since the answer, that digest is a
+        projection, and the writes that it leaves out will never be downloaded.
+        """
+        if answer is None:
+            return True
+        latest = self.peers.get(node, answer)
+        return self.shard.context.includes(answer.context) or self.shard.context.includes(latest.context)
+
     def find_source(self, except_for: str = "") -> str | None:
         """A node to download missing data from."""
         # A copy that is behind may also need a replica whose last digest showed nothing new.
