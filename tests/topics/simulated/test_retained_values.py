@@ -60,6 +60,54 @@ async def test_subscriber_gets_the_value_from_a_server_that_answers_after_the_fi
     assert await robot.call(retained, robot.network, "setpoint", 20.0) == [18]
 
 
+async def first_value(network, topic):
+    async with network.topic(topic).subscribe(last_values=True) as events:
+        return (await events.receive(QUIET_S)).value
+
+
+async def server_and_reader(mesh):
+    """The value 18 is stored, and only the first of the two nodes serves it."""
+    server = await mesh.node("desk")
+    reader = await mesh.node("desk/2")
+    await reader.call(lambda: reader.network.state.counter("visits").add())
+    script = await mesh.node("script", client=True)
+    await script.call(lambda: script.network.topic("setpoint").publish(18, retain=True))
+    await script.leave()
+    await asyncio.sleep(3.0)
+    assert await reader.call(first_value, reader.network, "setpoint") == 18
+    return server, reader
+
+
+@pytest.mark.parametrize("lead_s", [0, 0.002, 0.02, 0.2])
+@pytest.mark.parametrize("ending", ["kill", "restart", "leave"])
+@directed
+async def test_first_read_does_not_wait_for_a_server_that_has_ended(mesh, ending, lead_s):
+    server, reader = await server_and_reader(mesh)
+
+    async def read():
+        await asyncio.sleep(lead_s)
+        began_at = mesh.now
+        assert await reader.call(first_value, reader.network, "setpoint") == 18
+        assert mesh.now - began_at < 1.5
+
+    async def kill():
+        server.host.kill()
+
+    endings = {"kill": kill, "restart": server.start, "leave": server.leave}
+    await asyncio.gather(endings[ending](), read())
+
+
+@pytest.mark.parametrize("exit_s", [0.03, 0.3, 1.0])
+@directed
+async def test_first_value_arrives_soon_after_the_slow_exit_of_the_only_server(mesh, exit_s):
+    server, reader = await server_and_reader(mesh)
+    await server.call(node_of(server.network).retained.leave, 1.0)
+    reading = reader.call(first_value, reader.network, "setpoint")
+    await asyncio.sleep(exit_s)
+    await server.leave()
+    assert await asyncio.wait_for(reading, exit_s + 0.1) == 18
+
+
 @partial(directed, longest_s=300.0)
 async def test_node_that_leaves_stores_its_values_itself_if_their_server_does_not_answer(mesh):
     desk = await mesh.node("desk", preset="patient")

@@ -113,6 +113,7 @@ class Memberships:
         self._members = members
         self._publisher = publisher
         self._announce_agent = announce_agent
+        self._away = away
         self._startup_peers = peers
         self.conflating = ConflatingSubscribers(
             runtime, plane.mailboxes, members, unicast, publisher.conflating_publisher
@@ -243,14 +244,14 @@ class Memberships:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
     async def _wait_for_replay(self, replay: RetainedReplay) -> None:
-        """Wait until a replay, which fetches a group's retained messages, has ended.
+        """Wait until a replay, which fetches a group's retained messages, has ended, or its publisher is dead.
 
         A replay pauses while the agent has too many unread messages. If the agent has no handler, this method returns
         at such a pause, because the program can read the messages only after joining has returned.
         """
         mailbox = self._mailboxes.get(replay.agent_id)
         has_handler = mailbox is not None and mailbox.has_handler
-        while not replay.done.is_set():
+        while not replay.done.is_set() and replay.node_id not in self._away:
             if replay.is_paused and not has_handler:
                 return
             with suppress(TimeoutError):

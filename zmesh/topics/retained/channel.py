@@ -86,6 +86,8 @@ class RetainedChannel:
         # Maps a server to how long its last request took.
         self._took_s: dict[str, float] = {}
         self._clock_offsets: dict[str, _ClockOffset] = {}
+        self._channel.on_lost.append(self._fail_requests)
+        self._registry.table.on_change.append(self._member_changed)
 
     def server_of(self, shard: int, *, is_write: bool = False) -> str | None:
         """Return the shard's best server that has not failed recently, or else the one that failed longest ago.
@@ -140,7 +142,7 @@ class RetainedChannel:
         return abs(self._runtime.wall_ms() - offset.measured_at_ms) < CLOCK_VALID_MS
 
     async def exchange(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
-        """Send ``make_request(request_id)``, and return its reply, or None after a refusal or a timeout."""
+        """Send ``make_request(request_id)``, and return its reply, or None if the server refuses or fails."""
         runtime = self._runtime
         sent_at = runtime.clock()
         # Allow twice the time of the server's last request, within the bounds of ``REQUEST_TIMEOUT``.
@@ -183,3 +185,13 @@ class RetainedChannel:
 
     def _receive_reply(self, server: str, reply: ServerReply) -> None:
         self._replies.resolve(server, reply.request_id, reply)
+
+    def _member_changed(self, node_id: str) -> None:
+        table = self._registry.table
+        if table.is_gone(node_id) or table.is_suspected(node_id):
+            self._fail_requests(node_id)
+
+    def _fail_requests(self, server: str) -> None:
+        """Let the requests to a server that has ended or restarted go to the next one, without their timeout."""
+        for pending in self._replies:
+            self._replies.resolve(server, pending.request_id, ServerReply(pending.request_id, 0, is_refused=True))

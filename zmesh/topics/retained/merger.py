@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
+from zmesh.base.backoff import Backoff
 from zmesh.base.model import Encoding
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.local_members import id_prefix_of, opened_record, topic_of
@@ -46,6 +47,8 @@ IDLE_POLLS: Final = 15
 FIRST_READ_S: Final = 2.0
 # If a server fails during the first read, the next one is asked at once instead of at the next poll.
 FIRST_READ_ATTEMPTS: Final = 3
+# If all those attempts fail, as while the only server is leaving, the first read is repeated with this backoff.
+FIRST_READ_RETRY: Final = Backoff(0.05, POLL_S)
 # Beyond this many keys without a stored value, the merger forgets which of their events the agent has received.
 MAX_UNSTORED_KEYS: Final = 100_000
 
@@ -136,6 +139,7 @@ class RetainedMerger:
         await self._node.initial_sync.wait_until_complete()
         if not self._node.config.client:
             await self._node.state_host.weak.wait_until_machine_has_shared()
+        has_succeeded = False
         for _ in range(FIRST_READ_ATTEMPTS):
             has_succeeded = await self._read(pattern)
             if has_succeeded:
@@ -145,7 +149,19 @@ class RetainedMerger:
         registers = [(topic, key) for topic, key in self._registers.stored if matches(pattern, topic)]
         # A mailbox starts its handlers at once, which it cannot do from within a task.
         self._runtime.loop.call_soon(self._deliver, registers)
+        if not has_succeeded:
+            await self._repeat_first_read(pattern)
         await self._poll(pattern)
+
+    async def _repeat_first_read(self, pattern: str) -> None:
+        """Deliver the first values as soon as a server answers. Polls would need two rounds for that."""
+        pause_s = FIRST_READ_RETRY.first_s
+        has_succeeded = False
+        while not has_succeeded and pause_s < POLL_S:
+            await asyncio.sleep(pause_s)
+            pause_s = FIRST_READ_RETRY.longer(pause_s)
+            has_succeeded = await self._read(pattern)
+            self._runtime.loop.call_soon(self._deliver_unseen, pattern)
 
     async def _poll(self, pattern: str) -> None:
         """Read and deliver changes until the agent unsubscribes. Most reads are skipped while nothing happens."""
@@ -236,6 +252,11 @@ class RetainedMerger:
             ]
             self._deliver(overdue)
         self._registers.end_poll()
+
+    def _deliver_unseen(self, pattern: str) -> None:
+        """Deliver the values of the keys without any event so far. Other keys may have live events on their way."""
+        unseen = (register for register in self._registers.stored if register not in self._registers.last_received)
+        self._deliver([(topic, key) for topic, key in unseen if matches(pattern, topic)])
 
     def _deliver(self, registers: list[RegisterId]) -> None:
         """Deliver the stored values that the agent lacks in these registers, oldest first and in pages."""
