@@ -30,7 +30,7 @@ from zmesh.messaging.links.peer_clocks import PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
 from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.protocol.control_codec import AskOutcome
-from zmesh.messaging.protocol.frames import FLAG_RESET, Frame, decode_frame
+from zmesh.messaging.protocol.frames import FLAG_RESET, Frame, ReceivedFrame, decode_frame
 from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
@@ -287,7 +287,7 @@ class LinkTable:
         """Count a frame that violates the protocol, and report the violation as an incident."""
         self.runtime.refuse(node_id, violation)
 
-    def _match_frame_to_link(self, node_id: str, frame: Frame) -> Link | None:
+    def _match_frame_to_link(self, node_id: str, frame: ReceivedFrame) -> Link | None:
         """Return the link that a frame belongs to, or None if its session has ended (docs/spec/03, section 3)."""
         link = self.link_to_node(node_id)
         sender_session = frame.sender_session
@@ -310,7 +310,8 @@ class LinkTable:
             return None
 
         # The peer has begun a new session. If it has also restarted, it needs a new session from this node too.
-        if session_match is SessionMatch.NEW_PROCESS or self.dead.get(node_id):
+        has_restarted = session_match is SessionMatch.NEW_PROCESS and not _has_yet_to_hear(link, frame)
+        if has_restarted or self.dead.get(node_id):
             self._report_restart(link)
             link = self.replace(link)
         link.adopt(sender_session)
@@ -455,6 +456,16 @@ class LinkTable:
         self._ticker.clear()
         # Forget the addresses, so that a link that is created later cannot connect.
         self._addresses.clear()
+
+
+def _has_yet_to_hear(link: Link, frame: ReceivedFrame) -> bool:
+    """Whether a frame that names no session of this node is from the known process, which has acknowledged nothing.
+
+    A peer's session for this node's previous process can reach this one. The peer replaces that session when it learns
+    of the restart, perhaps before this node's first frame has arrived.
+    """
+    recent = frame.recent_agents
+    return recent is not None and recent.incarnation <= link.inbound.number and link.sending.acked == 1
 
 
 class LinkTicker:
