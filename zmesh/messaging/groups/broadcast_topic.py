@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from zmesh.base.limits import FRAME_BYTES
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.frames import decode_topic_frame, encode
@@ -31,11 +32,12 @@ HISTORY_S: Final = 60.0
 class BroadcastTopic(PublishedTopic):
     """The topic that all agents receive. In a large mesh, its frames are also forwarded along spanning trees."""
 
-    __slots__ = ("_frames_with_ttl", "_history", "_history_bytes", "_trees")
+    __slots__ = ("_announcement", "_frames_with_ttl", "_history", "_history_bytes", "_trees")
 
-    def __init__(self, parts: TopicParts, trees: BroadcastTrees) -> None:
+    def __init__(self, parts: TopicParts, trees: BroadcastTrees, announcement: PublisherAnnouncement) -> None:
         super().__init__(BROADCAST_TOPIC, parts)
         self._trees = trees
+        self._announcement = announcement
         self._history: deque[HeldFrame] = deque()
         self._history_bytes = 0
         # These frames expire at this time. Each has a single message, whose number is the key.
@@ -66,6 +68,11 @@ class BroadcastTopic(PublishedTopic):
             self._frames_with_ttl.pop(oldest.first, None)
 
         self._trees.publish(frame.count, data)
+
+    def receive_position(self, now: float, node_id: str, position: int) -> None:
+        if not self.machine.was_published_to:
+            self._announcement.confirm(node_id)
+        super().receive_position(now, node_id, position)
 
     def have_expired(self, numbers: range) -> bool:
         """Messages that have left the history count as expired too, because they cannot be sent again."""

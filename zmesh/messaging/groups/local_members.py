@@ -275,8 +275,8 @@ UNKNOWN_S: Final = 5.0
 class Newcomers:
     """Decides whether to postpone frames from agents that are not in this node's registry yet.
 
-    The access policy cannot authorize an unknown agent. So the subscriber treats the agent's frame as lost, and the
-    publisher sends the frame again. By then, the agent is usually in the registry.
+    The access policy cannot authorize an unknown agent. So the subscriber holds the agent's frame, unacknowledged,
+    and asks again when the publisher's next record or a retransmission arrives.
     """
 
     def __init__(self, runtime: NodeRuntime) -> None:

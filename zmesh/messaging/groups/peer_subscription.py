@@ -80,6 +80,14 @@ class _SubscribeRetry(Struct):
     retry_at: float
 
 
+class UndecidedFrame(Struct, frozen=True):
+    """A frame that the policy cannot authorize yet, because its sending agent is not in the registry."""
+
+    feed: TopicFeed
+    data: bytes
+    body: bytes | None
+
+
 class PeerSubscription:
     """This node's connection to the PUB socket of one peer process.
 
@@ -147,6 +155,9 @@ class PeerSubscription:
         self.catching_up: asyncio.Task[None] | None = None
         self.postponed: dict[bytes, TopicControl] = {}
         self.idle_scan = IdleFeedScan()
+        # These frames wait for the peer's next record.
+        self.undecided: list[UndecidedFrame] = []
+        self.undecided_bytes = 0
 
         self.set_address(address)
 

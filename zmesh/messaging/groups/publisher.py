@@ -217,7 +217,7 @@ class Publisher:
         topic = self._topics.get(name)
         if topic is None:
             if group is None:
-                topic = BroadcastTopic(self._parts, self._trees)
+                topic = BroadcastTopic(self._parts, self._trees, self.announcement)
             else:
                 topic = PublishedTopic(name, self._parts, self._evicted.take(name))
             self._topics[name] = topic

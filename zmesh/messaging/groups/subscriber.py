@@ -34,13 +34,14 @@ from zmesh.messaging.groups.local_members import (
     GROUP,
     HIGH,
     PATTERN,
+    UNKNOWN_S,
     LocalMembers,
     Newcomers,
     PublishedMessages,
     group_of,
 )
 from zmesh.messaging.groups.observers import Observers
-from zmesh.messaging.groups.peer_subscription import PeerSubscription, RetainedReplays, TopicFeed
+from zmesh.messaging.groups.peer_subscription import PeerSubscription, RetainedReplays, TopicFeed, UndecidedFrame
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.table import Mailboxes
@@ -190,8 +191,7 @@ class Subscriptions:
         first_group = record_groups[0]
         is_postponed = self._unregistered_senders.postpone(now, feed.origin, record_groups)
         if is_postponed:
-            # The sending agent is not in the registry yet, so the policy cannot be checked. Drop the frame: the
-            # publisher will retransmit it.
+            self._hold_undecided(peer, UndecidedFrame(feed, data, body))
             return
 
         feed.is_droppable = first_group.is_droppable
@@ -248,6 +248,26 @@ class Subscriptions:
         # A report is due, or the frame may have revealed a gap, so do not wait for the scheduled acknowledgement.
         self._runtime.timers.wake(TimerGroup.TOPICS)
         self._reporter.report(feed, now)
+
+    def _hold_undecided(self, peer: PeerSubscription, frame: UndecidedFrame) -> None:
+        """Keep up to a window of frames until their sender is known. The publisher retransmits any further ones."""
+        size = len(frame.data) + len(frame.body or b"")
+        if peer.undecided_bytes + size > self._runtime.window_bytes:
+            return
+        if not peer.undecided:
+            # The record never comes if the agent is closed at once.
+            self._runtime.loop.call_later(UNKNOWN_S, self._receive_undecided, peer)
+        peer.undecided.append(frame)
+        peer.undecided_bytes += size
+
+    def _receive_undecided(self, peer: PeerSubscription) -> None:
+        frames = peer.undecided
+        peer.undecided = []
+        peer.undecided_bytes = 0
+        for frame in frames:
+            if frame.feed.is_subscribed:
+                # These frames say nothing about what either path delivers now.
+                self.receive(peer, LastArrival(), frame.data, frame.body)
 
     def receive_repairs(self, node_id: str, repairs: Sequence[bytes]) -> None:
         """Process the retransmitted frames and the pages of retained messages that a peer has sent over its link."""
@@ -478,6 +498,9 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
             peer.set_address(address)
+            if peer.undecided:
+                # The caller has yet to finish its change of the registry.
+                self._runtime.loop.call_soon(self._receive_undecided, peer)
             return
         self.disconnect(node_id)
         peer = self.peers[node_id] = PeerSubscription(

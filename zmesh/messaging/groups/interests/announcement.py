@@ -36,6 +36,8 @@ class PublisherAnnouncement:
         # This maps each live peer to whether it accepts invitations.
         self._accepts_invitations: dict[str, bool] = {}
         self._declined: dict[str, None] = {}
+        # These nodes have reported a position in this process's broadcasts, before the first of them.
+        self._confirmed: set[str] = set()
         self._answered = asyncio.Event()
         self._is_wide = False
         self._is_publisher = False
@@ -79,6 +81,7 @@ class PublisherAnnouncement:
 
     def forget_peer(self, node_id: str) -> None:
         self._declined.pop(node_id, None)
+        self._confirmed.discard(node_id)
         self.peer_away(node_id)
 
     def declined(self, node_id: str) -> None:
@@ -118,3 +121,27 @@ class PublisherAnnouncement:
             self.late.clear()
             # Also wake the other waiting publishers, whose timeouts have not expired yet.
             self._answered.set()
+
+    def confirm(self, node_id: str) -> None:
+        self._confirmed.add(node_id)
+        self._answered.set()
+
+    async def wait_for_confirmations(self, timeout_s: float) -> None:
+        """Before the first broadcast, wait until the subscribers have shown that they listen to this process.
+
+        A peer's socket for an earlier process of this node reconnects by itself, and repeats its subscriptions. The
+        peer drops what arrives there, and subscribes anew once it has this process's record. Only a position, which
+        names the incarnation, tells the two subscriptions apart.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self._unconfirmed():
+                    self._answered.clear()
+                    await self._answered.wait()
+        except TimeoutError:
+            for node_id in self._unconfirmed():
+                self.confirm(node_id)
+
+    def _unconfirmed(self) -> list[str]:
+        subscribers = filter(self._hears_broadcasts, self._accepts_invitations)
+        return [node_id for node_id in subscribers if node_id not in self._confirmed]
