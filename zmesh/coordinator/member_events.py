@@ -27,6 +27,7 @@ from zmesh.registry.control_events import (
     RelaysNotice,
     RolesNotice,
     ShortageNotice,
+    StandingNotice,
 )
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.signed import PolicyOrder
@@ -139,8 +140,8 @@ class MemberEventHandler:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice | RelaysNotice | ShortageNotice):
-            # ``on_notice`` has handled those three kinds. All remaining notices are incidents.
+        elif not isinstance(notice, RolesNotice | StandingNotice | RelaysNotice | ShortageNotice):
+            # ``on_notice`` has handled those four kinds. All remaining notices are incidents.
             self._incident(notice)
 
     def _handle_peer(self, notice: PeerNotice) -> None:

@@ -7,7 +7,7 @@ closed for that. Its service or subscription is *paused*: it gets no work until 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from zmesh.base.model import ECHO
 from zmesh.errors import Refused
@@ -20,7 +20,17 @@ from zmesh.security.policy.rules import Act, subscription_act
 # An agent that has withdrawn its capabilities has this key in its metadata (docs/spec/14-functions.md).
 DENIED_KEY: Final = "zmesh.denied"
 
-Join = Callable[[], Awaitable[None]]
+
+class PendingJoin(NamedTuple):
+    """A subscription's options that decide which right it needs, and the function that starts it."""
+
+    queue: str | None
+    is_blocking: bool
+    start: Callable[[], Awaitable[None]]
+
+    @property
+    def act(self) -> Act:
+        return subscription_act(self.queue, is_blocking=self.is_blocking)
 
 
 def mark_denied(metadata: MutableMapping[str, str], name: str, reason: str) -> None:
@@ -51,18 +61,18 @@ class Denials:
         self._registry = registry
         self._memberships = memberships
         self._pauses = PausedWatches(runtime.incidents)
-        # Maps the (agent id, topic) of each forbidden subscription to the act that it needs, and its ``Join``.
-        self._waiting: dict[tuple[int, str], tuple[Act, Join]] = {}
+        # The keys are the (agent id, topic) of each forbidden subscription.
+        self._waiting: dict[tuple[int, str], PendingJoin] = {}
 
-    async def join_when_allowed(self, agent_id: int, topic: str, act: Act, join: Join) -> None:
-        """Call ``join`` now. If the policy forbids the subscription, return at once, and call it again later."""
+    async def join_when_allowed(self, agent_id: int, topic: str, join: PendingJoin) -> None:
+        """Start a subscription now. If the policy forbids it, return at once, and start it later."""
         try:
-            await join()
+            await join.start()
         except Refused:
             # If the policy allows the subscription, the refusal has another cause, and waiting would not help.
-            if self._access.allows(act, topic, agent_id):
+            if self._access.allows(join.act, topic, agent_id):
                 raise
-            self._waiting[agent_id, topic] = act, join
+            self._waiting[agent_id, topic] = join
             self.reconcile()
 
     def leave(self, agent_id: int, topic: str) -> None:
@@ -88,12 +98,12 @@ class Denials:
     def _join_allowed(self) -> None:
         """Start the waiting subscriptions that the policy allows now, and drop those of closed agents."""
         agents = self._registry.agents_of(self._runtime.node_id)
-        for (agent_id, topic), (act, join) in list(self._waiting.items()):
+        for (agent_id, topic), join in list(self._waiting.items()):
             if agent_id not in agents:
                 del self._waiting[agent_id, topic]
-            elif self._access.allows(act, topic, agent_id):
+            elif self._access.allows(join.act, topic, agent_id):
                 del self._waiting[agent_id, topic]
-                self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, act, join), f"joining {topic}")
+                self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, join), f"joining {topic}")
 
     def _denied_services(self) -> Iterator[tuple[str, str]]:
         """Yield (description, reason) for each service that the policy forbids."""
@@ -114,14 +124,14 @@ class Denials:
         access = self._access
         node_id = self._runtime.node_id
         # Publishers authorize the members of a queue group by agent, and other subscribers by node.
-        subscriptions: list[tuple[str, Act, int | None]] = []
         for topic, member, _, queue in self._memberships.subscribers():
-            subscriptions.append((topic, subscription_act(queue), member if queue else None))
-        for (agent_id, topic), (act, _) in self._waiting.items():
-            subscriptions.append((topic, act, agent_id))
-        for topic, act, checked_agent in subscriptions:
-            if not access.allows(act, topic, checked_agent):
+            act = subscription_act(queue)
+            if not access.allows(act, topic, member if queue else None):
                 yield f"membership in the group {topic}", access.explain(node_id, act, topic)
+        for (agent_id, topic), join in self._waiting.items():
+            if not access.allows(join.act, topic, agent_id):
+                reason = access.explain_subscription(topic, agent_id, join.queue, is_blocking=join.is_blocking)
+                yield f"membership in the group {topic}", reason
 
 
 def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:

@@ -66,12 +66,20 @@ from zmesh.node.joining import Joiner
 from zmesh.node.own_record import OwnRecord
 from zmesh.node.peer_finder import PeerFinder
 from zmesh.node.revival.reviver import Reviver
-from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice, ShortageNotice
+from zmesh.registry.control_events import (
+    ControlNotice,
+    PeerNotice,
+    RelaysNotice,
+    RolesNotice,
+    ShortageNotice,
+    StandingNotice,
+)
 from zmesh.registry.registry import Registry
 from zmesh.security import Verifier, revocations
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles, former_roles, machine_of
 from zmesh.security.rulings_file import Rulings
+from zmesh.security.standing import SenderStanding
 from zmesh.state.channel import Service
 from zmesh.state.lazy_start import LazyStart, load_state
 
@@ -235,6 +243,12 @@ class Node:
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
         self.access.former_roles_of = former_roles(verifier, lambda: self._role_changes)
         self.access.revocation_of = self._revocations.why_certificate_is_revoked
+        self.access.standing = SenderStanding(
+            identity.node_id,
+            self._environment.rulings,
+            self.control.admitted_certificate_of,
+            self.registry.certificate_of,
+        )
         self.sealer = Sealer(
             lambda: self.home.identity,
             verifier,
@@ -720,7 +734,7 @@ class Node:
             await self._retained.leave(timeout_s)
         if self._state_host is not None:
             await self._state_host.leave()
-        self.policy.leave()
+        self.policy.hand_over_refusals()
         if not (self.config.client or self.home.is_revived):
             await self.inventory.leave()
 
@@ -898,6 +912,9 @@ class Node:
         if isinstance(notice, RolesNotice):
             self._role_changes = notice.changes
             self.access.rights_changed()
+        elif isinstance(notice, StandingNotice):
+            self.plane.mailboxes.standing_changed()
+            self.durable.standing_changed()
         elif isinstance(notice, ShortageNotice):
             self.own_record.change(shortage=notice.shortage)
         elif isinstance(notice, RelaysNotice):

@@ -191,6 +191,9 @@ class ControlPlaneApi(Protocol):
         Peers report their digests in heartbeats. The result is 0 for a peer that sends no heartbeats to this node.
         """
 
+    def admitted_certificate_of(self, node_id: str) -> bytes:
+        """Return the certificate with which a node may connect now, or b"". The registry can lag behind it."""
+
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """Check whether a member that acknowledges no messages is reachable.
 
@@ -293,6 +296,10 @@ class OpenEnvironment(Protocol):
 
     def incident_counts(self) -> Mapping[str, int]:
         """How often the control plane and the transports have reported each kind of incident."""
+
+    @property
+    def rulings(self) -> Rulings:
+        """The rulings that the control plane enforces, even if it could not store them. Only it may refresh them."""
 
     def stored_policy(self) -> PolicyOrder | None:
         """Return the access policy at startup, with its number and author. A ``PolicyNotice`` reports each change."""

@@ -60,6 +60,10 @@ class RolesNotice(Struct, frozen=True):
     changes: RoleChanges
 
 
+class StandingNotice(Struct, frozen=True):
+    """The authority has revoked or reinstated a machine, or has changed a delegation. The machine may be offline."""
+
+
 class RelaysNotice(Struct, frozen=True):
     """The control plane has put these relays into this node's record."""
 
@@ -77,6 +81,7 @@ ControlNotice = (
     ShortageNotice
     | PeerNotice
     | RolesNotice
+    | StandingNotice
     | RelaysNotice
     | Incident
     | IncarnationNotice

@@ -10,6 +10,7 @@ on. All of this is kept in a key directory on each machine, which ``Keystore`` o
     node_identities.py     the names, keys and locks of this machine's nodes
     founding.py            creates a mesh at a node's first start
     rulings_file.py        the encoding of rulings, and the file that has them
+    standing.py            whether the sender of a waiting message has been revoked
     inventory_file.py      the file of known machines and invitations
     propagation.py         ``Reach``: the machines on which a decision has taken effect
     tokens.py              tokens for clients of the gateway, which are not nodes

@@ -26,12 +26,13 @@ from zmesh.base.model import Encoding, MessagePriority, MissedMessages, Overflow
 from zmesh.base.wildcards import matches
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined, UsageError
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.denials import PendingJoin
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.groups.queues.cycles import REMOTE_SUBSCRIBER
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.node_interface import SERVING, NodeParts, NodeReference, serving_references
-from zmesh.security.policy.rules import Act, subscription_act
+from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     PLAIN,
@@ -378,8 +379,8 @@ async def join_when_allowed(
 ) -> None:
     """Like ``join``, for a served subscriber, which is paused instead of refused while the policy forbids it."""
     start = partial(join, node, agent, options, function, former_pattern)
-    act = subscription_act(options.queue, is_blocking=options.overflow is Overflow.BLOCK)
-    await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, act, start)
+    pending = PendingJoin(options.queue, options.overflow is Overflow.BLOCK, start)
+    await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, pending)
 
 
 class _Gap(NamedTuple):

@@ -183,9 +183,11 @@ def test_a_new_policy_starts_new_counts_and_is_announced(mesh):
     mesh.access.count_refusal("phone/2", "ask map", 3, is_logged=True)
     mesh.access.count_refusal("phone/3", "ask map", 1)
     assert mesh.access.refusals() == [Refusal("phone", "ask map", 4)]
-    assert mesh.access.logged_elsewhere == {("phone", "ask map", ""): 3}
     mesh.access.install(POLICY)
-    assert (mesh.access.refusals(), mesh.access.logged_elsewhere, announced) == ([], {}, [POLICY])
+    assert (mesh.access.refusals(), announced) == ([], [POLICY])
+    unaudited = mesh.access.take_unaudited()
+    assert [(refusal.machine, refusal.what, count) for refusal, count in unaudited.items()] == [("phone", "ask map", 1)]
+    assert not mesh.access.take_unaudited()
 
 
 def test_a_publisher_is_checked_for_each_group_and_agent_and_again_after_a_change(mesh):

@@ -24,6 +24,7 @@ The modules, in the order of a message's path:
 - ``letter_copies/``: a permanent sender keeps copies of the dead letters of an ephemeral receiver
 - ``bookmarks/``: an ephemeral receiver leaves its progress on permanent nodes, for senders that are down
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
+- ``headers``: what nodes record among a span's headers about its real sender
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes
 - ``acks``: what the inbox reports to senders

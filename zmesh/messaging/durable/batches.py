@@ -24,7 +24,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.messaging.durable.forwarding.proofs import PROOF_HEADER, has_proof
+from zmesh.messaging.durable.forwarding.proofs import has_proof
+from zmesh.messaging.durable.headers import PROOF_HEADER, headers_for_handler, headers_from_peer
 from zmesh.messaging.durable.storage.rows import StoredSpan, consecutive_ids, part_of
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 from zmesh.messaging.protocol.durable.codec import (
@@ -112,8 +113,11 @@ def stored_span(
 ) -> StoredSpan:
     """Convert a span from the wire, which ``node_id`` has sent, into the form that the journal stores."""
     origin = options.origin
+    claimed_origin = ""
     if origin and not is_own and PROOF_HEADER not in (span.trace or ()):
+        claimed_origin = origin
         origin = node_id  # A peer needs a proof to send on behalf of another node. The caller checks that proof.
+    headers = span.trace if is_own else headers_from_peer(span.trace, claimed_origin)
     return StoredSpan(
         span.to_agent,
         span.priority,
@@ -129,7 +133,7 @@ def stored_span(
         sum(map(len, span.payloads)),
         from_node=node_id,
         journal_id=batch.journal_id,
-        trace=span.trace,
+        trace=headers,
         group=span.group,
         is_reassignable=span.is_reassignable,
         producer_id=options.producer_id,
@@ -145,8 +149,8 @@ def stored_span(
 
 def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
     """Whether a received span of several messages can be stored whole."""
-    # Trace headers and a count of attempts describe a single message. A proof is a header too, but covers a whole span.
-    is_traced = span.trace is not None and not has_proof(span)
+    # Trace headers and a count of attempts describe a single message. Internal headers cover a whole span.
+    is_traced = headers_for_handler(span) is not None and not has_proof(span)
     if is_traced or span.earlier_attempts:
         return False
     size = span.payload_bytes + RECORD_BYTES * (span.last - span.first)

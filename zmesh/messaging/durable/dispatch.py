@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from zmesh.base.bounded import BoundedCache
 from zmesh.errors import NetworkError, ProtocolViolation
-from zmesh.messaging.durable.forwarding.proofs import headers_for_handler
+from zmesh.messaging.durable.headers import headers_for_handler
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
@@ -38,6 +38,8 @@ STALLED_S: Final = 1.0
 SILENCE_CHECKS: Final = 10  # Handlers are checked this many times per silence timeout.
 MAX_CHECK_INTERVAL_S: Final = 10.0  # Those checks are at most this far apart.
 MAX_CACHED_ORIGINS: Final = 4096
+# Handlers that block keep the event loop from learning of a revocation, so a run of them asks at this interval.
+RECHECK_S: Final = 0.001
 STEPS_PER_TICK: Final = 64  # After this many deliveries or outcomes, let the event loop serve sockets and timers.
 
 
@@ -92,11 +94,22 @@ class DispatchedSpan(Struct, eq=False):
     def __post_init__(self) -> None:
         self.next = self.reported = self.span.first
 
-    def messages(self, origin: Origin, delivery_id: int, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
+    @property
+    def is_unstarted(self) -> bool:
+        """Whether the span still waits for its handler, which has got none of its messages."""
+        return self.next == self.span.first and self.error is None and not (self.is_busy or self.is_over)
+
+    def messages(
+        self,
+        origin: Origin,
+        delivery_id: int,
+        clock: Callable[[], float],
+        may_continue: Callable[[DispatchedSpan], bool],
+    ) -> Iterator[ReceivedMessage]:
         """Yield the span's messages, for as long as the handler finishes each one without suspending.
 
-        The iteration also stops after a failure, or when the span expires. The inbox deals with the remaining messages
-        later.
+        The iteration also stops after a failure, when the span expires, or when ``may_continue`` returns False. The
+        inbox deals with the remaining messages later.
         """
         span = self.span
         stored = self.stored
@@ -106,18 +119,24 @@ class DispatchedSpan(Struct, eq=False):
         skipped = span.first - stored.first
         ids = stored.ids_from(span.first)
         senders = stored.senders
-        # ``trace`` has the headers, if any. A forwarded message has a proof among them, which the handler does not get.
+        # ``trace`` has the headers, if any. The handler does not get the internal ones.
         headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
         count = self.last - span.first + 1
+        recheck_at = -inf
         for index in range(skipped, skipped + count):
             # If ``is_busy`` is still set, the previous message has no outcome yet, and this one must not overtake it.
             if self.is_busy or self.is_over or self.error is not None:
                 return
-            if span.expires_at is not None and index > skipped and span.expires_at <= clock():
+            now = clock()
+            if span.expires_at is not None and index > skipped and span.expires_at <= now:
                 return
+            if now >= recheck_at:
+                if not may_continue(self):
+                    return
+                recheck_at = now + RECHECK_S
             self.is_busy = True
-            self.began_at = self.seen_at = clock()
+            self.began_at = self.seen_at = now
             yield ReceivedMessage(
                 senders[index],
                 stored.to_agent,
@@ -146,16 +165,19 @@ class InboxDispatcher:
         runtime: NodeRuntime,
         mailboxes: Mailboxes,
         on_progress: Callable[[DispatchedSpan], None],
+        may_continue: Callable[[DispatchedSpan], bool],
         silence_s: float,
     ) -> None:
         """Create the dispatcher.
 
-        ``on_progress`` is called with a span when a mailbox gets it, and whenever some of its messages have ended. A
-        handler that reports no progress for ``silence_s`` is cancelled.
+        ``on_progress`` is called with a span when a mailbox gets it, and whenever some of its messages have ended.
+        ``may_continue`` is asked just before a handler gets its messages. A handler that reports no progress for
+        ``silence_s`` is cancelled.
         """
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._on_progress = on_progress
+        self._may_continue = may_continue
         self._silence_s = silence_s
         # Maps a delivery id to its span.
         self._in_flight: dict[int, DispatchedSpan] = {}
@@ -215,6 +237,8 @@ class InboxDispatcher:
                 self._schedule()
 
     def _deliver(self, dispatched: DispatchedSpan) -> None:
+        if dispatched.is_over:  # The inbox has taken the span back.
+            return
         stored = dispatched.stored
         headers = None if stored.trace is None else headers_for_handler(stored)
         if headers is not None:
@@ -237,7 +261,7 @@ class InboxDispatcher:
 
         dispatched.origin = origin
         dispatched.began_at = self._runtime.clock()
-        messages = dispatched.messages(origin, delivery_id, self._runtime.clock)
+        messages = dispatched.messages(origin, delivery_id, self._runtime.clock, self._may_continue)
         # The batch counts as one message, because further messages follow only if the handler returns at once.
         batch = Batch(messages, 1, self._credit, reply_to=self._sink, credit_bytes=0, deadline=None, is_durable=True)
         mailbox.deliver(batch)
@@ -273,6 +297,10 @@ class InboxDispatcher:
     def unfinished(self) -> list[DispatchedSpan]:
         """Return the spans that are waiting in a mailbox or being handled."""
         return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
+
+    def unstarted(self) -> list[DispatchedSpan]:
+        """Return the spans that are waiting in a mailbox, or are on their way to one."""
+        return [dispatched for dispatched in (*self._in_flight.values(), *self._to_deliver) if dispatched.is_unstarted]
 
     def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
         """Return a sequence's dispatched span if its current message has run, or waited to start, for ``STALLED_S``."""

@@ -31,6 +31,7 @@ from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl, wait_deadline
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, recall_id_of
+from zmesh.messaging.durable.headers import ORIGIN_HEADER, REVOKED_HEADER
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
@@ -63,7 +64,8 @@ from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
-from zmesh.security.policy.enforcer import NOBODY
+from zmesh.security.policy.enforcer import NOBODY, RefusalCause, machine_of
+from zmesh.security.standing import Revocation
 from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
@@ -152,7 +154,7 @@ class DurableInbox:
         self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
         self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
         self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
-        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, silence_s)
+        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, self._may_continue, silence_s)
         # ``work`` keeps work items from being handled here after their sender has reassigned them.
         self.work = ReceivedWork(
             runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
@@ -185,6 +187,7 @@ class DurableInbox:
                 self.reporter.add(stored, [stored.first], failure)
         self._restored_letters = []
         self._apply(self.machine.restore(now, self.table.last_numbers, restored))
+        self._refuse_revoked(self.machine.sequences)
 
     def _restore(self, stored: StoredSpan, now: float) -> list[ReceivedSpan]:
         """Track a row that was read from the journal, and return its parts that have not ended."""
@@ -207,14 +210,17 @@ class DurableInbox:
         release: Callable[[], None],
         refused: Container[int] = (),
         waited_s: float = 0.0,
+        certificate: bytes = b"",
     ) -> None:
         """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be.
 
         The messages for the agents in ``refused`` go back to their sender. ``waited_s`` counts towards their TTLs.
+        The node has presented the ``certificate`` when it sent the batch.
         """
         self._acks.senders[batch.journal_id] = node_id
         first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
         for stored in new_spans:
+            stored.from_certificate = certificate
             if stored.expires_ms:
                 stored.expires_ms -= round(1000 * waited_s)
                 start_ttl(stored, self._runtime)
@@ -292,7 +298,7 @@ class DurableInbox:
         The state machine removes an expired span without waiting for the agent, so the span is marked as expired.
         ``_delete`` then finds it in ``_refused_on_arrival``, and reports the real reason.
         """
-        if self._runtime.access.enforced is None:
+        if self._runtime.access.enforced is None and not self._policy.is_revoked(span):
             return span
         prefix, decision = self._policy.check(span)
         is_wholly_refused = decision is False and prefix == span
@@ -460,6 +466,47 @@ class DurableInbox:
         else:
             self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
 
+    # -- messages whose sender has lost its rights while they waited ---------------------------------------------------
+
+    def policy_changed(self) -> None:
+        """Refuse the messages in mailboxes that are no longer allowed. The others are checked when they are due."""
+        for dispatched in self._dispatcher.unstarted():
+            prefix, decision = self._policy.check(dispatched.span)
+            if decision is False:
+                self._take_back_and_refuse(dispatched, prefix)
+            elif decision:
+                dispatched.last = min(dispatched.last, prefix.last)
+
+    def standing_changed(self) -> None:
+        """Make dead letters of the messages of revoked machines, so that an administrator finds them at once."""
+        for dispatched in self._dispatcher.unstarted():
+            self._may_continue(dispatched)
+        self._refuse_revoked(self.machine.sequences)
+
+    def _may_continue(self, dispatched: DispatchedSpan) -> bool:
+        """Whether a handler may get the next message of a span. If not, the rest of the span is refused soon."""
+        if not self._policy.is_revoked(dispatched.span):
+            return True
+        # The rest of a span that has started returns to the state machine, and is refused when it is due again.
+        if dispatched.is_unstarted:
+            self._take_back_and_refuse(dispatched, dispatched.span)
+        return False
+
+    def _take_back_and_refuse(self, dispatched: DispatchedSpan, prefix: ReceivedSpan) -> None:
+        span = dispatched.span
+        self._dispatcher.shorten(dispatched, span.first - 1)
+        self._runtime.loop.call_soon(partial(self._refuse_or_retry, span, prefix, decision=False))
+
+    def _refuse_revoked(self, sequences: Iterable[SequenceKey]) -> None:
+        """Refuse the waiting messages of revoked machines in these sequences, even if their agent is absent."""
+        if not self._runtime.access.standing.may_exclude_anyone():
+            return
+        for key in list(sequences):
+            # A move may have begun, which expects no new dead letters. The agent's new node refuses the messages.
+            is_moving = self._locator.inbox_successor(self._runtime.node_id, key.to_agent) is not None
+            if not is_moving:
+                self._apply(self.machine.refuse_waiting(self._runtime.clock(), key, self._policy.is_revoked))
+
     # -- ending messages -----------------------------------------------------------------------------------------------
 
     def _delete(self, effect: DeleteMessages) -> None:
@@ -484,14 +531,16 @@ class DurableInbox:
         self._end(span)
 
     def _refuse(self, span: ReceivedSpan) -> None:
-        """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
+        """Make dead letters of messages that the policy or a revocation refuses, so that they can be replayed."""
         self._refused_on_arrival.pop(span.row, None)
         stored = self.spans.by_row[span.row]
         text = self._policy.report_refusal(span, stored)
         self._losses.record(LossCause.REFUSED, span, text)
         self._tell_sender(span, LossCause.REFUSED, text)
         self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
-        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0))
+        revocation = self._policy.revocation_of(stored)
+        revoked_ms = None if revocation is None else revocation.at_ms
+        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
         """Report the messages of a span as lost, because they cannot be given to a handler."""
@@ -635,6 +684,8 @@ class DurableInbox:
                 parts += self._restore(stored, now)
                 self.spans.add_leftover(stored)
             self._apply(self.machine.adopt(now, key, end.last, parts))
+            if any(map(self._policy.is_revoked, parts)):
+                self._refuse_revoked([key])
 
     def _missing_parts(self, key: SequenceKey, spans: list[StoredSpan]) -> Iterator[StoredSpan]:
         """Leave out the messages that an interrupted move, or their sender, has brought here already.
@@ -712,6 +763,7 @@ class DurableInbox:
         spans = [span for stored in found for span in self._restore(stored, now)]
         self.moved.record([stored.message_id for stored in found], handled_by=NOT_HANDLED)
         self._apply(self.machine.readmit(now, spans))
+        self._refuse_revoked(dict.fromkeys(span.sequence for span in spans))
         return len(found)
 
     async def letters(self, letter_ids: list[int]) -> list[StoredSpan]:
@@ -864,7 +916,10 @@ class Deduplicator:
 
 
 class InboxPolicy:
-    """Applies the mesh's access policy to stored messages.
+    """Decides whether stored messages may be handled, by their sender's standing and by the mesh's access policy.
+
+    The messages of a revoked machine become dead letters, which record that revocation. An administrator overrides it
+    by replaying them. The policy still applies then, and so does a later revocation.
 
     A forwarded span names the real sender's node as its *origin*, and may carry that node's signature as a *proof*.
     """
@@ -888,12 +943,17 @@ class InboxPolicy:
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
             ]
-        if self._forwarding_refusal(stored):
+        if self.is_revoked(span) or self._is_unproven(stored):
             return span, False
 
         senders = stored.senders[span.first - stored.first : 1 + span.last - stored.first]
         node_id = stored.sender_node
         certificate = certificate_of(stored)
+        if not certificate and self.revocation_of(stored) is not None:
+            # The message was replayed. Its sender's agents will not be listed again, so a certificate must decide.
+            certificate = self._runtime.access.standing.last_certificate_of(node_id)
+            if certificate:
+                node_id = machine_of(node_id)
         is_sealed = stored.message_type >= SEALED
         decisions = {
             sender: self._locator.may_send(node_id, sender, stored.to_agent, stored.group, is_sealed, certificate)
@@ -905,25 +965,42 @@ class InboxPolicy:
         prefix_length = next(index for index, sender in enumerate(senders) if decisions[sender] is not decision)
         return span._replace(last=span.first + prefix_length - 1), decision
 
-    def _forwarding_refusal(self, stored: StoredSpan) -> str:
-        """Why forwarded messages are refused, whatever the policy grants; "" if they are not."""
+    def is_revoked(self, span: ReceivedSpan) -> bool:
+        """Whether a span is from a revoked machine, and was not replayed in spite of that."""
+        stored = self._spans.by_row[span.row]
+        revocation = self.revocation_of(stored)
+        return revocation is not None and (stored.trace or {}).get(REVOKED_HEADER) != str(revocation.at_ms)
+
+    def revocation_of(self, stored: StoredSpan) -> Revocation | None:
+        """The latest revocation of the messages' sender, or of the machine from which that has taken them over."""
+        standing = self._runtime.access.standing
+        if not standing.may_exclude_anyone():
+            return None
         certificate = certificate_of(stored)
-        if certificate:
-            return self._runtime.access.revocation_of(certificate)
+        if not certificate and stored.sender_node == stored.from_node:
+            certificate = stored.from_certificate
+        of_sender = standing.revocation_of(stored.sender_node, stored.timestamp_ms, certificate)
+        of_origin = standing.revocation_of((stored.trace or {}).get(ORIGIN_HEADER, ""), stored.timestamp_ms)
+        return max(filter(None, (of_sender, of_origin)), key=lambda revocation: revocation.at_ms, default=None)
+
+    def _is_unproven(self, stored: StoredSpan) -> bool:
+        """Whether forwarded messages lack a valid proof, which any policy requires."""
         # ``has_proof`` is also true for an invalid proof, whereas ``recall_id_of`` returns "" for one.
-        is_unproven = has_proof(stored) and not recall_id_of(stored) and self._runtime.access.enforced is not None
-        return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
+        return has_proof(stored) and not recall_id_of(stored) and self._runtime.access.enforced is not None
 
     def report_refusal(self, span: ReceivedSpan, stored: StoredSpan) -> str:
-        """Return why a span is refused. If the reason is its forwarding, also count the refusal."""
+        """Return why a span is refused. Also count the refusal, unless the policy's rules have done that."""
+        access = self._runtime.access
+        what = f"publish {stored.group}" if stored.group else f"send agent {stored.to_agent}"
+        revocation = self.revocation_of(stored)
+        if revocation is not None and self.is_revoked(span):
+            access.count_refusal(stored.sender_node, what, span.length, cause=RefusalCause.REVOKED)
+            return f"{revocation.reason}: purge this message, or replay it if you trust it"
+        if self._is_unproven(stored):
+            access.count_refusal(stored.sender_node, what, span.length, cause=RefusalCause.UNPROVEN)
+            return f"{stored.sender_node} forwarded the message without its sender's valid signature"
         sender = stored.senders[span.first - stored.first]
-        text = self._forwarding_refusal(stored)
-        if text:
-            what = f"publish {stored.group}" if stored.group else f"send agent {stored.to_agent}"
-            self._runtime.access.count_refusal(stored.sender_node, what, span.length)
-        else:
-            text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
-        return text
+        return access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
 
 
 class InboxLosses:

@@ -219,6 +219,7 @@ class DurableMessages:
         self._is_take_scheduled = False
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.journal_lookups.append(self.report_of)
+        runtime.access.on_policy.append(self._policy_changed)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
@@ -437,7 +438,8 @@ class DurableMessages:
             if is_forwarded:
                 self._runtime.tasks.spawn(self._receive_forwarded(link, batch, release))
             else:
-                self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
+                certificate = self._runtime.access.standing.admitted_certificate_of(node_id)
+                self._receive_batch(PendingBatch(node_id, batch, release, credit_window, certificate=certificate))
         return len(batches)
 
     def _receive_own_batch(self, batch: DurableBatch) -> None:
@@ -480,7 +482,7 @@ class DurableMessages:
             self._await_move(arrived)
         else:
             waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
-            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s)
+            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s, arrived.certificate)
 
     def has_room(self, batch: DurableBatch) -> bool:
         """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
@@ -695,6 +697,15 @@ class DurableMessages:
                 self._copies.mesh_changed()
             if self._forwarder is not None:
                 self._forwarder.mesh_changed()
+
+    def _policy_changed(self) -> None:
+        if self.inbox is not None and not self._is_closed:
+            self.inbox.policy_changed()
+
+    def standing_changed(self) -> None:
+        """Refuse the stored messages of machines that are revoked now."""
+        if self.inbox is not None and not self._is_closed:
+            self.inbox.standing_changed()
 
     def _tick(self, now: float) -> float:
         """Handle the timeouts that are due. Returns when to call this again."""
@@ -946,6 +957,7 @@ class PendingBatch(NamedTuple):
     release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
     session: object  # The batch arrived over this session.
     held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
+    certificate: bytes = b""  # The node had this certificate when the batch arrived.
 
 
 class PendingBatches:

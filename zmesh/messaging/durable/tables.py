@@ -29,6 +29,7 @@ from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row
 from zmesh.errors import check
+from zmesh.messaging.durable.headers import REVOKED_HEADER, with_header
 from zmesh.messaging.durable.storage.dead_letters import (
     MAX_DEAD_LETTERS,
     DeadLetterTable,
@@ -509,6 +510,9 @@ class InboxTable(SpanTable):
             return
         span.earlier_attempts = 0
         span.is_poison_candidate = False
+        letter_headers = span.trace
+        if failure.revoked_ms is not None:
+            letter_headers = with_header(span.trace, REVOKED_HEADER, str(failure.revoked_ms))
         ids = span.ids()
         if last == span.last:
             self._table.delete(connection, [row])
@@ -516,7 +520,8 @@ class InboxTable(SpanTable):
             self._shorten(connection, row, last + 1)
         for number in range(first, last + 1):
             # The sender deletes its copy now, so a later replay need not ask the sender.
-            message = replace(part_of(span, number, ids[number - span.first]), is_reassignable=False)
+            part = part_of(span, number, ids[number - span.first])
+            message = replace(part, is_reassignable=False, trace=letter_headers)
             letter_row = pack_row(row >> NUMBER_BITS, message)
             connection.execute("DELETE FROM attempts WHERE row = ?", (span.row_of(number),))
             self._letters.add(connection, *letter_row, failure)

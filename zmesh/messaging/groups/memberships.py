@@ -45,7 +45,7 @@ from zmesh.messaging.validation import (
     checked_queue,
 )
 from zmesh.registry.initial_sync import InitialSync
-from zmesh.security.policy.rules import Act, subscription_act
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -182,8 +182,8 @@ class Memberships:
                 f"join_group(overflow=...) has no effect, because the mailbox of agent {agent.agent_id} already drops "
                 "messages: pass overflow= to either register_agent or join_group"
             )
-        act = subscription_act(queue, is_blocking=overflow is Overflow.BLOCK)
-        self._runtime.access.check(act, checked_group(group), agent.agent_id)
+        is_blocking = overflow is Overflow.BLOCK
+        self._runtime.access.check_subscription(checked_group(group), agent.agent_id, queue, is_blocking=is_blocking)
         hint = mqtt_hint(group)
         if hint:
             logger.warning("%s", hint)

@@ -252,32 +252,35 @@ class Backlog:
         if callback is not None:
             callback()
 
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
-        """Drop the messages that the policy no longer allows.
+    def refuse(self, refusal_of: Callable[[ReceivedMessage], str]) -> None:
+        """Drop the messages for which ``refusal_of`` returns a reason. Durable messages are left to their inbox.
 
         The messages of a batch share their sender and topic, so only the first is checked. Batches of retained messages
         are the exception, and are checked message by message.
         """
-        for batch in list(self._queue):
+        for batch in [batch for batch in self._queue if not batch.is_durable]:
             messages = list(batch.messages)
             batch.messages = iter(messages)
             if messages and messages[0].retained:
-                self._refuse_retained(batch, messages, is_allowed)
-            elif messages and not is_allowed(messages[0]):
+                self._refuse_retained(batch, messages, refusal_of)
+            elif messages and (reason := refusal_of(messages[0])):
                 self.discard(batch)
                 self.stop_counting(batch, len(messages))
-                refused_count = self._reporter.drop_refused(batch)
+                refused_count = self._reporter.drop_refused(batch, reason)
                 self.return_credit(batch, refused_count)
 
     def _refuse_retained(
-        self, batch: Batch, messages: list[ReceivedMessage], is_allowed: Callable[[ReceivedMessage], bool]
+        self, batch: Batch, messages: list[ReceivedMessage], refusal_of: Callable[[ReceivedMessage], str]
     ) -> None:
-        refused = [message for message in messages if not is_allowed(message)]
+        judged = [(message, refusal_of(message)) for message in messages]
+        allowed = [message for message, reason in judged if not reason]
+        refused = [(message, reason) for message, reason in judged if reason]
         if refused:
             # Move the refused messages to the end, from where ``take_last`` removes them.
-            batch.messages = iter([*filter(is_allowed, messages), *refused])
-            for message in self.take_last(batch, len(refused)):
-                self._reporter.drop_refused(replace(batch, messages=iter([message])))
+            batch.messages = iter(allowed + [message for message, _ in refused])
+            self.take_last(batch, len(refused))
+            for message, reason in refused:
+                self._reporter.drop_refused(replace(batch, messages=iter([message])), reason)
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""

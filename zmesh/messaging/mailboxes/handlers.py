@@ -44,8 +44,6 @@ from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import Tracing
 from zmesh.messaging.validation import check_encoding
-from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
-from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
@@ -803,18 +801,10 @@ class FailureReporter:
             self.report_closed(message, reply_to)
         return len(messages)
 
-    def drop_refused(self, batch: Batch) -> int:
-        """Report a batch that the policy no longer allows. Returns how many messages it had."""
+    def drop_refused(self, batch: Batch, text: str) -> int:
+        """Report a batch that is no longer allowed. Returns how many messages it had."""
         messages = list(batch.messages)
-        sender_node = messages[0].sender_node or ""
-        group = messages[0].group
-        text = (
-            explain_refusal(sender_node, Act.PUBLISH, group)
-            if group
-            else explain_refused_message(sender_node, self._agent_id)
-        )
-        if not batch.is_durable:  # A durable message returns to the journal, and is authorized again.
-            self._record_loss(LossCause.REFUSED, messages, text, warns=batch.reply_to is None)
+        self._record_loss(LossCause.REFUSED, messages, text, warns=batch.reply_to is None)
         for message in messages:
             self._refuse_request(message, batch.reply_to, REFUSED, text)
         return len(messages)

@@ -25,6 +25,8 @@ from zmesh.messaging.mailboxes.request_control import RequestControl
 from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.security.policy.enforcer import RefusalCause, explain_refused_message
+from zmesh.security.policy.rules import EVERYONE, Act
 
 # A sender is *unknown* while it is not in the registry. After a policy change, the check of such a sender's permissions
 # is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
@@ -225,11 +227,29 @@ class Mailboxes(dict[int, Mailbox]):
         """End the streams and drop the queued messages that the policy forbids. Returns the time of the next pass."""
         policy_pass = self._latest_policy_pass = _PolicyPass(self._runtime, now, give_up_at, only_senders)
         self.handlers.refuse(policy_pass.keeps_stream, self._runtime.access.explain_ended)
+        self._refuse_queued(policy_pass.refusal_of_queued)
+        return policy_pass.repeat_at
+
+    def standing_changed(self) -> None:
+        """Drop the queued messages of machines that are revoked now."""
+        if self._runtime.access.standing.may_exclude_anyone():
+            self._refuse_queued(self._revocation_of)
+
+    def _revocation_of(self, message: ReceivedMessage) -> str:
+        access = self._runtime.access
+        node_id = message.sender_node or ""
+        revocation = access.standing.revocation_of(node_id, message.timestamp)
+        if revocation is None:
+            return ""
+        what = f"publish {message.group}" if message.group else f"send agent {message.to_agent}"
+        access.count_refusal(node_id, what, 1, cause=RefusalCause.REVOKED)
+        return revocation.reason
+
+    def _refuse_queued(self, refusal_of: Callable[[ReceivedMessage], str]) -> None:
         for mailbox in self.values():
             # A handler's thread may be reading ahead in the backlog, and must stop before the backlog changes.
             mailbox.end_prefetch()
-            mailbox.backlog.refuse(policy_pass.keeps_queued)
-        return policy_pass.repeat_at
+            mailbox.backlog.refuse(refusal_of)
 
 
 class _PolicyPass:
@@ -258,10 +278,16 @@ class _PolicyPass:
         verdict = self._authorize_or_defer(request)
         return self._keeps_unknown_streams if verdict is None else verdict
 
-    def keeps_queued(self, message: ReceivedMessage) -> bool:
-        """Whether a message may stay. That of an unknown sender does: an authorized agent may send and then close."""
-        verdict = self._authorize_or_defer(message)
-        return verdict is None or verdict
+    def refusal_of_queued(self, message: ReceivedMessage) -> str:
+        """Why a message must go, or "". An unknown sender's stays: an authorized agent may send and then close."""
+        if self._authorize_or_defer(message) is not False:
+            return ""
+        node_id = message.sender_node or ""
+        if message.group is None and message.to_agent is not None:
+            return explain_refused_message(node_id, message.to_agent)
+        if message.group is None:
+            return self._access.explain(node_id, Act.SEND, EVERYONE)
+        return self._access.explain(node_id, Act.PUBLISH, message.group)
 
     def _authorize_or_defer(self, message: ReceivedMessage) -> bool | None:
         """Return the policy's verdict. If the sender is unknown, return None, and note it for any further pass."""

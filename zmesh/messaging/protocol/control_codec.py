@@ -146,7 +146,7 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Hands a departing node's refusal counts to another node, so that they are not lost.
+    """Hands refusal counts to another node, because their node departs, or is a client that gets a new policy.
 
     The counts say how often the policy with this ``number`` has denied each action.
     """

@@ -35,7 +35,7 @@ from zmesh.security.auditing.reset import SignedLogReset, check_reason, log_rese
 from zmesh.security.auditing.verify import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.ca.administration import key_label
 from zmesh.security.policy.dry_run import texts_of
-from zmesh.security.policy.enforcer import REFUSES, machine_of
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
 from zmesh.security.protocol.amendments import (
@@ -139,7 +139,7 @@ class Auditor:
         if self._log is not None:
             # The next start would take the rulings of the last few seconds for old ones, and would not log them.
             await self._rulings.record_new()
-            self.summary.write()
+            self.summary.write(is_last=True)
             self.summary.write_frontend_refusals(is_last=True)
             self.record(AuditEvent.NODE_STOPPED, self._runtime.node_id)
             await in_thread(self._log.close)
@@ -341,8 +341,7 @@ class _EntryWriter:
 class RefusalSummary:
     """Turns the node's counters of refusals into entries, so that the log adds no cost per message.
 
-    The summary remembers how much of each counter is logged. If a counter is at 50, and 20 are logged, the next summary
-    writes one entry with a count of 30.
+    Equal refusals since the last summary share one entry, which has their count.
     """
 
     def __init__(
@@ -357,16 +356,17 @@ class RefusalSummary:
         self._control_plane_counts = control_plane_counts
         self._frontend_refusals = frontend_refusals
         self.logged_incidents: Counter[str] = Counter()  # by kind, including those that got an entry of their own
-        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()  # by (node, what, observed)
         self._logged_impostors: Counter[tuple[str, int]] = Counter()  # by (node, the agent id that it has used)
         self._counts_at_last_summary: Mapping[str, int] = {}
 
-    def write(self) -> None:
+    def write(self, *, is_last: bool = False) -> None:
         """Write one entry per kind of refusal since the last call, except for the refusals of frontends."""
         # The control thread counts an incident before its notice arrives here and gets an entry. Work with the counts
         # of the previous summary, whose notices have arrived by now, so that nothing is logged twice.
         counts = self._counts_at_last_summary
         self._counts_at_last_summary = self._control_plane_counts()
+        if is_last:  # No further notice will arrive.
+            counts = self._counts_at_last_summary
         for kind, total in counts.items():
             unlogged = total - self.logged_incidents[kind]
             if unlogged > 0 and _is_refused_connection(kind):
@@ -379,27 +379,16 @@ class RefusalSummary:
         self._write_impostors()
 
     def _write_policy_refusals(self) -> None:
-        """Write entries for the increase of the policy's refusal counters since the last summary."""
-        access = self._runtime.access
-        refused = Counter(
-            {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
-        )
-        # Nodes that have left have passed their counts on to this one, after logging them themselves.
-        refused -= access.logged_elsewhere
-        for (node, what, observed), total in refused.items():
-            before = self._logged_refusals[node, what, observed]
-            if total == before:
-                continue
-            # The total is lower than before if a new policy has reset the counter.
-            unlogged = total - before if total > before else total
+        """Write entries for what access control has refused since the last summary."""
+        for refusal, count in self._runtime.access.take_unaudited().items():
             outcome = "refused"
-            rule = "no line of the policy allows it"
-            # An *observed* policy is a dry run. If only that one objects, the request was carried out.
-            if access.is_observing or observed == REFUSES:
+            rule = refusal.cause.value
+            if refusal.is_only_observed:
                 outcome = "allowed"
                 rule += ", which is only observed"
-            self._writer.record(AuditEvent.REQUEST_REFUSED, node, what, count=unlogged, outcome=outcome, rule=rule)
-        self._logged_refusals = refused
+            self._writer.record(
+                AuditEvent.REQUEST_REFUSED, refusal.machine, refusal.what, count=count, outcome=outcome, rule=rule
+            )
 
     def _write_impostors(self) -> None:
         """Write entries for nodes that have tried to send as another node's agent since the last summary."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -36,6 +37,8 @@ from zmesh.security.policy.enforcer import (
     NodePolicy,
     PolicyStatus,
     Refusal,
+    RefusalCause,
+    UnauditedRefusal,
     machine_of,
 )
 from zmesh.security.policy.history import MAX_VERSIONS, changes_among
@@ -107,6 +110,8 @@ class MeshPolicy:
         self._digest = 0
         # While a large order is being parsed, this field holds the newest order that has arrived.
         self._pending_order: PolicyOrder | None = None
+        # The numbers of the latest orders that had a dry run, and enforced no policy.
+        self._dry_runs: deque[int] = deque(maxlen=MAX_VERSIONS)
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._take_over_refusals)
         self._access.on_policy.append(agent_manager.policy_changed)
@@ -169,6 +174,11 @@ class MeshPolicy:
             )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             observed = None
+        if self._is_client(self._runtime.node_id):
+            # The new policy resets the refusals, and a client has no audit log that would have them.
+            self.hand_over_refusals()
+        if observed and not enforced:
+            self._dry_runs.append(order.number)
         self._order = order
         self._texts = texts
         self._digest = zlib.crc32(order.text, order.is_observed)
@@ -342,7 +352,7 @@ class MeshPolicy:
 
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 
-    def leave(self) -> None:
+    def hand_over_refusals(self) -> None:
         """Hand this machine's refusals to a node that stays, so that those of short-lived programs are listed too."""
         order = self._order
         machine = machine_of(self._runtime.node_id)
@@ -373,17 +383,25 @@ class MeshPolicy:
         return node_id
 
     def _take_over_refusals(self, reply_to: Outbox, request: RefusalsLeft) -> None:
-        """Take over the refusals of a node that is leaving."""
-        if self._order is None or self._order.number != request.number:
-            return
+        """Take over a node's refusals. Those of another policy than the present one are only audited."""
         sender = reply_to.origin.node_id
         # A client has no audit log. Any other node logs its refusals itself.
-        has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
+        has_log = not self._is_client(sender)
         for kind, listed in zip(
             REFUSAL_KINDS, (request.refusals, request.would_refuse, request.would_allow), strict=True
         ):
-            for what, count in listed:
-                self._access.count_refusal(sender, what, min(count, MAX_INHERITED), is_logged=has_log, observed=kind)
+            for what, reported in listed:
+                count = min(reported, MAX_INHERITED)
+                if self._order is not None and self._order.number == request.number:
+                    self._access.count_refusal(sender, what, count, is_logged=has_log, observed=kind)
+                elif not has_log:
+                    is_only_observed = kind == REFUSES or request.number in self._dry_runs
+                    refusal = UnauditedRefusal(machine_of(sender), what, RefusalCause.NO_GRANT, is_only_observed)
+                    self._access.audit_refusal(refusal, count)
+
+    def _is_client(self, node_id: str) -> bool:
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.client
 
 
 def _is_large(order: PolicyOrder) -> bool:

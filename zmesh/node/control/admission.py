@@ -143,7 +143,7 @@ class AllowList:
         return admitted.node_id if admitted is not None and admitted.not_after_ms >= now_ms() else ""
 
     def by_name(self, node_id: str) -> AdmittedNode | None:
-        """The admitted node with that name."""
+        """The admitted node with that name. This method is thread-safe."""
         return self._by_name.get(node_id)
 
     def names_of(self, keys: Iterable[bytes]) -> list[str]:

@@ -15,10 +15,11 @@ from zmesh.base.records import (
 )
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.node.control.context import ControlContext
-from zmesh.registry.control_events import ControlNotice, PolicyNotice, RolesNotice
+from zmesh.registry.control_events import ControlNotice, PolicyNotice, RolesNotice, StandingNotice
 from zmesh.security import Verifier
-from zmesh.security.protocol.rulings import Standing
+from zmesh.security.protocol.rulings import Ruling, Standing
 from zmesh.security.rulings_file import Rulings
+from zmesh.security.standing import standings_in
 
 T = TypeVar("T")
 
@@ -61,10 +62,8 @@ class MemberRulings:
             self._is_stored = True
             self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._node_id)
 
-    def revoked(self) -> set[str]:
-        """The known names of revoked machines."""
-        # A ruling has an empty name if the machine's name is unknown.
-        return {ruling.name for ruling in self._rulings.in_force() if ruling.standing is Standing.REVOKED} - {""}
+    def standings(self) -> list[Ruling]:
+        return standings_in(self._rulings)
 
     def policy_notice(self) -> PolicyNotice | None:
         """The newest policy that this machine knows, and its signer."""
@@ -106,6 +105,11 @@ class MemberRulings:
             return None
 
 
+def _revoked_names(standings: Iterable[Ruling]) -> set[str]:
+    # A ruling has an empty name if the machine's name is unknown.
+    return {ruling.name for ruling in standings if ruling.standing is Standing.REVOKED} - {""}
+
+
 class RulingEnforcer:
     """Puts new rulings into effect: expels revoked nodes, and reports reinstatements, roles and the policy.
 
@@ -121,7 +125,7 @@ class RulingEnforcer:
         self._incidents = context.incidents
         self._rulings = rulings
         self._notify = notify
-        self._revoked = rulings.revoked()
+        self._standings = rulings.standings()
         # The initial policy and roles count as reported, because the node reads them itself when it starts.
         self._reported_policy = rulings.policy_notice()
         self._reported_roles = rulings.role_changes()
@@ -130,20 +134,22 @@ class RulingEnforcer:
 
     def apply(self) -> None:
         """Apply the rulings that have arrived since the last call."""
-        self._report_reinstated()
+        earlier = self._standings
+        self._standings = self._rulings.standings()
+        self._report_reinstated(_revoked_names(earlier), _revoked_names(self._standings))
         self._expel_revoked()
+        if self._standings != earlier:
+            self._notify(StandingNotice())
         self._report_roles()
         self._report_policy()
         self.applied_digest = self._rulings.digest
 
-    def _report_reinstated(self) -> None:
+    def _report_reinstated(self, before: set[str], revoked: set[str]) -> None:
         """Report reinstated machines. ``settle`` lets a later revocation or reinstatement be reported again."""
-        before = self._revoked
-        self._revoked = self._rulings.revoked()
-        for name in sorted(before - self._revoked):
+        for name in sorted(before - revoked):
             self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} was reinstated")
             self._incidents.settle(IncidentKind.REVOKED, name)
-        for name in self._revoked - before:
+        for name in revoked - before:
             self._incidents.settle(IncidentKind.REINSTATED, name)
 
     def _expel_revoked(self) -> None:

@@ -20,10 +20,11 @@ nothing, while it cannot write its audit log.
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Hashable, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -36,10 +37,12 @@ from zmesh.errors import Refused
 from zmesh.security.crypto.certificates import Verifier, decode_chain, is_ephemeral
 from zmesh.security.crypto.keys import holder_of, z85_encode
 from zmesh.security.crypto.sealing import is_sealed
-from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below
+from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below, subscription_act
 from zmesh.security.policy.sentences import line_for, other_lines_for
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import RoleChanges
+from zmesh.security.rulings_file import Rulings
+from zmesh.security.standing import SenderStanding
 
 # A cache of decisions is cleared at this many entries, which take about 10 MB.
 MAX_ADMITTED: Final = 65_536
@@ -74,6 +77,24 @@ class Directory(Protocol):
 
     def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
         """The agents of a node, by id."""
+
+
+class RefusalCause(enum.StrEnum):
+    """Why a request is refused, in the words of the audit log."""
+
+    NO_GRANT = "no line of the policy allows it"
+    UNSEALED = "the policy requires it to be sealed"
+    UNPROVEN = "it was forwarded without its sender's valid signature"
+    REVOKED = "its sender was revoked"
+
+
+class UnauditedRefusal(NamedTuple):
+    """A refusal that has yet to be written to the audit log."""
+
+    machine: str
+    what: str
+    cause: RefusalCause
+    is_only_observed: bool  # Only a dry run has objected, so the request was carried out.
 
 
 @exported_from("zmesh.security")
@@ -176,6 +197,8 @@ class AccessControl:
         self.former_roles_of = roles_of
         # This callback returns why a certificate was revoked, or "" if it was not.
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
+        # The node replaces this default, which knows of no revocation.
+        self.standing = SenderStanding(own, Rulings("", b""), lambda node_id: b"", directory.certificate_of)
         # Guests are local agents that call on behalf of other processes. They are checked like agents of another node.
         self.guests: set[int] = set()
 
@@ -201,8 +224,8 @@ class AccessControl:
 
         # The keys are the fields ``node``, ``what`` and ``observed`` of a ``Refusal``.
         self._refusals: Counter[tuple[str, str, str]] = Counter()
-        # Other nodes have audited these refusals, and have passed them on when they left.
-        self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()
+        # A new policy resets the counts above, but not these, which only ``take_unaudited`` removes.
+        self._unaudited: Counter[UnauditedRefusal] = Counter()
         # These count, since the node's start, what was refused, and what only an observed policy would refuse.
         self.refused_total = 0
         self.observed_total = 0
@@ -220,12 +243,14 @@ class AccessControl:
 
     # -- how a decision is made ----------------------------------------------------------------------------------------
 
-    def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
+    def _evaluate(
+        self, who: str, what: str, rule: Rule, count: int = 1, cause: RefusalCause = RefusalCause.NO_GRANT
+    ) -> bool:
         """Whether the enforced policy allows an act. Counts a refusal if either of the two policies forbids it."""
         is_allowed = self.enforced is None or bool(rule(self.enforced))
         observed_allows = is_allowed if self.observed is None else bool(rule(self.observed))
         if not (is_allowed and observed_allows):
-            self._count_verdicts(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
+            self._count_verdicts(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows, cause=cause)
         return is_allowed
 
     def _evaluate_or_postpone(
@@ -302,6 +327,11 @@ class AccessControl:
         """Raises ``Refused`` unless ``may_this_node`` is true, so that the user knows at once."""
         if self.enforced_or_observed is not None and not self.may_this_node(act, target, agent_id):
             raise Refused(self.explain(self._own_node_id, act, target))
+
+    def check_subscription(self, topic: str, agent_id: int, queue: str | None, *, is_blocking: bool) -> None:
+        """Like ``check``, for a subscription with these options."""
+        if not self.may_this_node(subscription_act(queue, is_blocking=is_blocking), topic, agent_id):
+            raise Refused(self.explain_subscription(topic, agent_id, queue, is_blocking=is_blocking))
 
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` unless this node may perform ``act`` on at least one name that begins with ``prefix``."""
@@ -432,7 +462,9 @@ class AccessControl:
         if self.observed is not None:
             # An observed policy raises no error that could give the reason, so the list of refusals gives it.
             what += " unsealed"
-        return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
+        return self._evaluate(
+            node_id, what, lambda policy: not policy.needs_sealed_messages(group), cause=RefusalCause.UNSEALED
+        )
 
     # -- stored messages, whose sender may be gone ---------------------------------------------------------------------
 
@@ -499,7 +531,12 @@ class AccessControl:
         """Whether a node's value for a key is sealed, or need not be. Counts a refusal otherwise."""
         if value is not None and is_sealed(value):
             return True
-        return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda policy: not policy.needs_seal(key))
+        return self._evaluate(
+            node_id,
+            f"{Act.WRITE} {key} unsealed",
+            lambda policy: not policy.needs_seal(key),
+            cause=RefusalCause.UNSEALED,
+        )
 
     def may_store_value(self, key: str, value: bytes | None) -> bool:
         """Whether a key of shared state may have this value. The policy may require it to be sealed."""
@@ -561,7 +598,6 @@ class AccessControl:
         self.enforced_or_observed = self.enforced or self.observed
         self._known_while_parsing = None
         self._refusals.clear()
-        self.logged_elsewhere.clear()
         self._deferred_observations.clear()
         self.rights_changed()
 
@@ -606,6 +642,7 @@ class AccessControl:
         self.admitted.clear()
         self._allowed_publishers.clear()
         self._actors.clear()
+        self.standing.mesh_changed()
         for node_id, agent_id, what in list(self._deferred_observations):
             if self._has_records_of(node_id, agent_id):
                 evaluate = self._deferred_observations.pop((node_id, agent_id, what))
@@ -645,6 +682,20 @@ class AccessControl:
     def explain(self, who: str, act: Act, target: str) -> str:
         """Return the error text for a refused act, with the line of the policy that would allow it."""
         return explain_refusal(who, act, target, self.enforced)
+
+    def explain_subscription(self, topic: str, agent_id: int | None, queue: str | None, *, is_blocking: bool) -> str:
+        """Return the error text for a refused subscription of this node. It names the option that needs more rights."""
+        if queue or not is_blocking or self.enforced is None or not self.enforced.has_watchers:
+            return self.explain(self._own_node_id, subscription_act(queue), topic)
+        remedy = f"it needs the line {line_for(Act.SUBSCRIBE, topic)}"
+        if self.allows(Act.WATCH, topic, agent_id):
+            remedy = f"omit that option, or else {remedy}, which also lets it join queue groups"
+        else:
+            remedy += f", or only {line_for(Act.WATCH, topic)} without that option"
+        return (
+            f"the mesh policy does not allow {machine_of(self._own_node_id)} to subscribe {topic} with "
+            f"overflow=Overflow.BLOCK, which makes publishers wait: {remedy}"
+        )
 
     def explain_message(self, node_id: str, from_agent: int, to_agent: int, group: str | None = None) -> str:
         """Why a message for an agent of this node is refused, which was published to ``group`` if there is one."""
@@ -693,7 +744,7 @@ class AccessControl:
         ``is_former``, the certificate of an ephemeral machine counts even if it has expired.
         """
         capabilities = (name for party in policy.parties.values() for name in party.capabilities)
-        roles_of = self.former_roles_of if is_former else self._roles_of
+        roles_of = self.former_roles_of if is_former and is_ephemeral(certificate) else self._roles_of
         roles = roles_of(node_id, certificate)
         return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
 
@@ -717,7 +768,16 @@ class AccessControl:
 
     # -- refusals ------------------------------------------------------------------------------------------------------
 
-    def _count_verdicts(self, who: str, what: str, count: int, *, is_allowed: bool, observed_allows: bool) -> None:
+    def _count_verdicts(
+        self,
+        who: str,
+        what: str,
+        count: int,
+        *,
+        is_allowed: bool,
+        observed_allows: bool,
+        cause: RefusalCause = RefusalCause.NO_GRANT,
+    ) -> None:
         """Count an act that the enforced policy (``is_allowed``), the observed policy, or both have refused.
 
         The verdicts decide how the refusal is marked, and to which total ``count_refusal`` adds it:
@@ -731,22 +791,44 @@ class AccessControl:
         observed = ""
         if self.enforced is not None and is_allowed != observed_allows:
             observed = ALLOWS if observed_allows else REFUSES
-        self.count_refusal(who, what, count, observed=observed)
+        self.count_refusal(who, what, count, observed=observed, cause=cause)
 
     def count_refusal(
-        self, node_id: str, what: str, count: int, *, is_logged: bool = False, observed: str = ""
+        self,
+        node_id: str,
+        what: str,
+        count: int,
+        *,
+        is_logged: bool = False,
+        observed: str = "",
+        cause: RefusalCause = RefusalCause.NO_GRANT,
     ) -> None:
         """Count what was refused to a node's machine. With ``is_logged``, another node has audited it already."""
-        key = machine_of(node_id), what, observed
-        if key not in self._refusals and len(self._refusals) >= MAX_REFUSALS:
-            key = OTHERS, "", observed
-        self._refusals[key] += count
-        if is_logged:
-            self.logged_elsewhere[key] += count
-        elif self.is_observing or observed == REFUSES:
+        machine = machine_of(node_id)
+        if (machine, what, observed) not in self._refusals and len(self._refusals) >= MAX_REFUSALS:
+            machine = OTHERS
+            what = ""
+        self._refusals[machine, what, observed] += count
+        if not is_logged:
+            # A revocation is in force during a dry run too.
+            is_only_observed = cause is not RefusalCause.REVOKED and (self.is_observing or observed == REFUSES)
+            self.audit_refusal(UnauditedRefusal(machine, what, cause, is_only_observed), count)
+
+    def audit_refusal(self, refusal: UnauditedRefusal, count: int) -> None:
+        """Count a refusal for the audit log and the totals, whichever policy has caused it."""
+        if refusal not in self._unaudited and len(self._unaudited) >= MAX_REFUSALS:
+            refusal = refusal._replace(machine=OTHERS, what="")
+        self._unaudited[refusal] += count
+        if refusal.is_only_observed:
             self.observed_total += count
         else:
             self.refused_total += count
+
+    def take_unaudited(self) -> Counter[UnauditedRefusal]:
+        """Return the refusals since the last call, with their counts."""
+        unaudited = +self._unaudited
+        self._unaudited.clear()
+        return unaudited
 
     def count_impostor(self, node_id: str, agent_id: int) -> None:
         """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
@@ -789,7 +871,8 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
     needs = f"in addition to {other}, it needs" if other else "it needs"
     what = _describe_act(act, shown or target)
     # Older nodes do not understand ``may.watch``. So advise it only if the policy already uses it, and otherwise advise
-    # the wider right to subscribe. A policy that uses it needs SUBSCRIBE only for queue groups.
+    # the wider right to subscribe. A policy that uses it needs SUBSCRIBE only for queue groups, and for
+    # ``BLOCK``, which ``explain_subscription`` explains.
     has_watchers = policy is not None and policy.has_watchers
     if act is Act.SUBSCRIBE and has_watchers:
         what += " in a queue group"

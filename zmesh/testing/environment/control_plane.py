@@ -25,7 +25,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.node.control.member_events import MemberNotices
-from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PolicyNotice
+from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PolicyNotice, StandingNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
@@ -315,6 +315,7 @@ class ControlProcess(MachineProcess):
             case BumpIncarnation(above):
                 self._notify(IncarnationNotice(above))
             case RulingsChanged():
+                self._notify(StandingNotice())
                 order = self.rulings.policy()
                 if order is not None:
                     self._notify(PolicyNotice(order))
@@ -382,6 +383,10 @@ class SimulatedControl:
     def refresh_rulings(self) -> None:
         """Announce a policy that was signed here."""
         self._process.refresh_rulings()
+
+    def admitted_certificate_of(self, node_id: str) -> bytes:
+        """Return b"", because simulated nodes connect without certificates."""
+        return b""
 
     def rulings_digest(self, node_id: str) -> int:
         process = self._process

@@ -258,6 +258,7 @@ class OpenSimulatedEnvironment:
         self.transports = SimulatedTransports(host, loop)
         self.signer = SimulatedBroadcastSigner(host.identity)
         settings = membership_settings(config.effective_timings)
+        self.rulings = rulings_of(host, config.mesh_name)
         rulings = SimulatedRulings(host, config.mesh_name)
         # ``process`` is the membership protocol, and not the host's process. The node uses it through ``control``.
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)

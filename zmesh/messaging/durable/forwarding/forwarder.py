@@ -20,7 +20,7 @@ from msgspec import Struct, structs
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.batches import stored_span
-from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, recall_id_of, signed_headers
+from zmesh.messaging.durable.forwarding.proofs import check_origin, recall_id_of, signed_headers
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
     WINDOW_BYTES,
@@ -30,6 +30,7 @@ from zmesh.messaging.durable.forwarding.wire import (
     transmit,
     with_payloads,
 )
+from zmesh.messaging.durable.headers import headers_for_handler
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan

@@ -16,12 +16,11 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from zmesh.base.limits import MAX_TRACE_HEADERS
+from zmesh.messaging.durable.headers import PROOF_HEADER, with_header
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.transport.interfaces import BroadcastSigning
 
-PROOF_HEADER: Final = "zmesh-sender"
 DIGEST_BYTES: Final = 12  # With this size, the proof of the longest span and certificate still fits into a header.
 # This prefix is signed with the digests, so that the signature is not valid for anything else.
 _CONTEXT: Final = b"\xc1forwarded messages"
@@ -60,11 +59,7 @@ def signed_headers(span: StoredSpan, recall_id: str, certificate: bytes, signer:
     """Return the span's headers with a proof by this node. If there are too many, tracing headers are dropped."""
     digests = b"".join(_digests(span))
     proof = msgpack.encode((recall_id, certificate, digests, signer.sign(_CONTEXT + digests)))
-    existing = span.trace or {}
-    classes_first = sorted(existing, key=lambda name: name != CLASSES_HEADER)
-    headers = {name: existing[name] for name in classes_first[: MAX_TRACE_HEADERS - 1]}
-    headers[PROOF_HEADER] = proof.decode("latin-1")
-    return headers
+    return with_header(span.trace, PROOF_HEADER, proof.decode("latin-1"))
 
 
 def has_proof(span: StoredSpan) -> bool:
@@ -104,10 +99,3 @@ def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: 
     span.origin = span.from_node
     span.trace = (span.trace or {}) | {PROOF_HEADER: ""}
     return False
-
-
-def headers_for_handler(span: StoredSpan) -> dict[str, str] | None:
-    """Return the span's headers without the proof, or None if no others remain."""
-    if span.trace is None or PROOF_HEADER not in span.trace:
-        return span.trace
-    return {name: value for name, value in span.trace.items() if name != PROOF_HEADER} or None

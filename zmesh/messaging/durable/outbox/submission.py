@@ -11,6 +11,7 @@ import asyncio
 import msgspec
 
 from zmesh.errors import UsageError
+from zmesh.messaging.durable.headers import headers_for_handler
 from zmesh.messaging.durable.receipts import OnSpanOutcome
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.links.receipts import Receipt
@@ -93,7 +94,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
         payload_bytes=letter.payload_bytes,
         # The capability or queue group whose agents may handle the message, if there is one.
         target=target,
-        trace=letter.trace,
+        trace=headers_for_handler(letter),
         encoding=letter.encoding,
     )
 

@@ -40,6 +40,8 @@ class FailedAttempts(NamedTuple):
     error: str
     failed_ms: int
     attempts: int
+    # The time of the sender's revocation, if that is the reason. It is stored among the message's headers.
+    revoked_ms: int | None = None
 
 
 class NewDeadLetter(NamedTuple):

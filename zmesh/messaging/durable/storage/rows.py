@@ -112,6 +112,7 @@ class StoredSpan(Struct):
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
     expires_at: float | None = None  # This is ``expires_ms`` on a clock that nobody can set (not stored).
+    from_certificate: bytes = b""  # ``from_node`` had this certificate when the span arrived (not stored).
 
     @property
     def sender_node(self) -> str:

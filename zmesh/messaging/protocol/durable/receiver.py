@@ -639,6 +639,21 @@ class DurableReceiver:
         self.wake(sequence)
         return self.advance(now, effects)
 
+    def refuse_waiting(
+        self, now: float, key: SequenceKey, is_refused: Callable[[ReceivedSpan], bool]
+    ) -> tuple[ReceiverEffect, ...]:
+        """Delete the refused spans of a sequence, without waiting for their agent or for a retry.
+
+        Behind a span that is being delivered, they wait for their turn, so that the messages end in order.
+        """
+        sequence = self._sequence_of(key)
+        if sequence.delivering is not None:
+            return ()
+        removal = _Reassignment(last=MAX_MESSAGE_NUMBER, kept_ranges=(), is_covered=is_refused)
+        effects = self._remove_reassigned(sequence, removal, RemovalCause.REFUSED)
+        self.wake(sequence)
+        return self.advance(now, effects)
+
     def _apply_postponed_removal(self, now: float, sequence: InboundSequence) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
         removal = sequence.postponed_removal
@@ -646,7 +661,9 @@ class DurableReceiver:
             sequence.postponed_removal = None
         return self._remove_reassigned(sequence, removal) if removal is not None else []
 
-    def _remove_reassigned(self, sequence: InboundSequence, reassignment: _Reassignment) -> list[ReceiverEffect]:
+    def _remove_reassigned(
+        self, sequence: InboundSequence, reassignment: _Reassignment, cause: RemovalCause = RemovalCause.MOVED
+    ) -> list[ReceiverEffect]:
         """Rebuild ``sequence.waiting`` without the reassigned messages, and return the effects that delete them."""
         effects: list[ReceiverEffect] = []
         head = sequence.head()
@@ -668,7 +685,7 @@ class DurableReceiver:
                     sequence.waiting.append(PendingSpan(part, must_record_attempt=pending.must_record_attempt))
                     self._schedule_expiry(sequence, sequence.waiting[-1])
                 else:
-                    effects.append(DeleteMessages((part,), RemovalCause.MOVED))
+                    effects.append(DeleteMessages((part,), cause))
         if head is not None and head.has_ended:
             # The backoff belonged to the first span, which is gone.
             sequence.retry_at = None
