@@ -26,7 +26,7 @@ from zmesh.node.revival.machine_home import MachineHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.security import Authority, Identity, RunningNode
-from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.inventory import Inventory
 from zmesh.security.policy.signed import PolicyOrder
@@ -111,6 +111,9 @@ class NodeHome(QuorumHome, Protocol):
 
     def authority(self) -> Authority:
         """Return the certificate authority, which issues invitations. Raises ``KeystoreError`` on a non-CA machine."""
+
+    def open_audit_log(self, on_error: Callable[[str], None]) -> AuditWriter | None:
+        """Return a writer for this machine's audit log, if there is one. ``AuditLog`` explains ``on_error``."""
 
     def open_rulings(self) -> Rulings:
         """Open the stored rulings, such as revocations. This does blocking I/O, and may raise ``KeystoreError``."""

@@ -1,22 +1,92 @@
 """The certificate authority of a simulated mesh, and each host's copy of its rulings.
 
-A *ruling* is a signed decision of the authority. In a simulation, the only rulings are policies, and the first host
-signs them. The signatures are real, and so is the code that decides which policy applies. Until a policy exists,
-heartbeats carry no digest of rulings, like those of earlier zmesh versions.
+A *ruling* is a signed decision of the authority. The first host signs them. The signatures are real, and so is the
+code that decides which rulings apply. Until a policy exists, heartbeats carry no digest of rulings, like those of
+earlier zmesh versions.
+
+By default, the only rulings are policies. After ``certify``, nodes also have certificates, so that machines can have
+roles and can be revoked, and they keep an audit log.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from typing import Final
+from weakref import WeakKeyDictionary
 
 from zmesh.errors import ProtocolViolation
 from zmesh.security import Authority
+from zmesh.security.auditing.log import AuditEntry, LogEnd
 from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.authority import IssuedCertificate
+from zmesh.security.crypto.certificates import Verifier, encode_chain, is_ephemeral, sign
 from zmesh.security.crypto.keys import signing_public_of
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.signed import PolicyOrder
-from zmesh.security.rulings_file import Rulings
+from zmesh.security.protocol.chains import AUTHORITY, MAX_DELEGATED_LIFE_MS, Certificate
+from zmesh.security.rulings_file import Rulings, machine_certificate
+from zmesh.testing.conditions import EPOCH_MS
 from zmesh.testing.world import Host, World
+
+
+class MemoryAuditLog:
+    """The ``AuditWriter`` of all nodes of a certified mesh. It keeps their entries in one list, and loses none."""
+
+    def __init__(self) -> None:
+        self.entries: list[AuditEntry] = []
+
+    def start(self) -> None:
+        pass
+
+    def record(self, entry: AuditEntry) -> None:
+        self.entries.append(entry)
+
+    def call_with_end(self, receive: Callable[[LogEnd], None]) -> None:
+        """Never answer, so that no checkpoint is made: a simulated node has no key to countersign one."""
+
+    def close(self) -> None:
+        pass
+
+
+_ROLES: Final[WeakKeyDictionary[World, Mapping[str, tuple[str, ...]]]] = WeakKeyDictionary()
+_AUDIT_LOGS: Final[WeakKeyDictionary[World, MemoryAuditLog]] = WeakKeyDictionary()
+
+
+def certify(world: World, roles: Mapping[str, tuple[str, ...]]) -> MemoryAuditLog:
+    """Give the nodes that start from now on a certificate, with the ``roles`` of their machine, and an audit log."""
+    _ROLES[world] = roles
+    _AUDIT_LOGS[world] = MemoryAuditLog()
+    return _AUDIT_LOGS[world]
+
+
+def audit_log_of(world: World) -> MemoryAuditLog | None:
+    return _AUDIT_LOGS.get(world)
+
+
+def certificate_of(world: World, mesh: str, node_id: str) -> bytes:
+    """Return a node's certificate chain, which is empty unless the world is certified."""
+    if world not in _ROLES:
+        return b""
+    return _issue_chain(mesh, node_id, _ROLES[world].get(machine_of(node_id), ()))
+
+
+@cache
+def _issue_chain(mesh: str, node_id: str, roles: tuple[str, ...]) -> bytes:
+    """The authority signs for the machine, and the machine for a further node, such as "desk/2"."""
+    links = []
+    issuer = AUTHORITY
+    issuer_seed = signing_seed_of(mesh)
+    for name in dict.fromkeys((machine_of(node_id), node_id)):
+        seed = signing_seed_of(f"{mesh}/{name}")
+        key = signing_public_of(seed)
+        expires_ms = EPOCH_MS + MAX_DELEGATED_LIFE_MS
+        certificate = Certificate(mesh_id_of(mesh), name, 1, key, key, issuer, EPOCH_MS, expires_ms, roles)
+        links.append(sign(certificate, issuer_seed))
+        issuer = name
+        issuer_seed = seed
+    return encode_chain(links[::-1])
 
 
 def mesh_id_of(mesh: str) -> str:
@@ -30,7 +100,7 @@ def signing_seed_of(mesh: str) -> bytes:
 
 
 class SimulatedAuthority(Authority):
-    """An authority that signs policies, but issues no certificates."""
+    """An authority that signs rulings, but admits no machines."""
 
     def __init__(self, world: World, mesh: str) -> None:
         # ``Authority.__init__`` is not called, because a simulated host has no key files.
@@ -44,17 +114,36 @@ class SimulatedAuthority(Authority):
         """Return the names of all hosts, because every host may join."""
         return {host.identity for host in self._world.hosts.values()}
 
+    def certified(self) -> dict[str, IssuedCertificate]:
+        """Return no records. The authority finds a machine among the members that its host has met."""
+        return {}
+
+
+class _HostRulings(Rulings):
+    """Rulings that keep the certificates of known machines in memory, in place of a file."""
+
+    def __init__(self, mesh: str) -> None:
+        super().__init__(mesh_id_of(mesh), signing_public_of(signing_seed_of(mesh)))
+        self._certificates: dict[str, bytes] = {}
+
+    def note_members(self, certificates: Mapping[str, bytes]) -> None:
+        permanent = {name: chain for name, chain in certificates.items() if chain and not is_ephemeral(chain)}
+        self._certificates.update(map(machine_certificate, permanent.items()))
+
+    def members(self) -> dict[str, bytes]:
+        return dict(self._certificates)
+
 
 def rulings_of(host: Host, mesh: str) -> Rulings:
     """Return the rulings that a host has stored. They bypass its simulated disk, so a power cut loses none."""
     if host.rulings is None:
-        host.rulings = Rulings(mesh_id_of(mesh), signing_public_of(signing_seed_of(mesh)))
+        host.rulings = _HostRulings(mesh)
     rulings: Rulings = host.rulings
     return rulings
 
 
 def administration_of(host: Host, mesh: str) -> Administration:
-    """Return the ``Administration`` with which the first host signs policies."""
+    """Return the ``Administration`` with which the first host signs rulings."""
     return Administration(SimulatedAuthority(host.world, mesh), rulings_of(host, mesh), [host.identity])
 
 
@@ -63,14 +152,16 @@ class SimulatedRulings:
 
     def __init__(self, host: Host, mesh: str) -> None:
         self._host = host
+        self._mesh = mesh
         self._rulings = rulings_of(host, mesh)
+        self._verifier = Verifier(*self._rulings.mesh, self._rulings)
         self._announced = self.data()
 
     @property
     def digest(self) -> int:
-        """The digest that heartbeats carry. It is 0, which means no digest, until any host has a policy."""
+        """The digest that heartbeats carry. It is 0, which means no digest, until a ruling can exist."""
         has_policy = any(host.rulings is not None and host.rulings.policy for host in self._host.world.hosts.values())
-        return self._rulings.digest if has_policy else 0
+        return self._rulings.digest if has_policy or self._host.world in _ROLES else 0
 
     @property
     def known_digest(self) -> int:
@@ -98,8 +189,16 @@ class SimulatedRulings:
         return self._rulings.policy.order if self._rulings.policy is not None else None
 
     def revocation_of(self, certificate: bytes) -> str:
-        """Return "", because a simulation revokes no certificates."""
-        return ""
+        """Return why a certificate was revoked, or "" if it was not."""
+        return self._verifier.revocation_of(certificate) if certificate else ""
+
+    def certificate_of(self, node_id: str) -> bytes:
+        """Return the certificate that a node would present in a handshake."""
+        return certificate_of(self._host.world, self._mesh, node_id)
+
+    def note_member(self, node_id: str) -> None:
+        """Remember the certificate of a member's machine, and that of this machine."""
+        self._rulings.note_members({name: self.certificate_of(name) for name in (self._host.identity, node_id)})
 
 
 def _raise_violation(violation: ProtocolViolation) -> None:

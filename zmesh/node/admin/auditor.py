@@ -30,7 +30,7 @@ from zmesh.node.admin.witness import ANSWER_S, Witness, WitnessClient
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
-from zmesh.security.auditing.log import AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
+from zmesh.security.auditing.log import AuditEntry, AuditEvent, AuditFiles, AuditWriter, LogEnd
 from zmesh.security.auditing.reset import SignedLogReset, check_reason, log_reset_of, logs_so_far, sign_log_reset
 from zmesh.security.auditing.verify import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.ca.administration import key_label
@@ -94,7 +94,7 @@ class Auditor:
     """Writes the audit log of a node. Used on the event loop's thread.
 
     Rare events, such as a member that joins, become an entry at once. Everything else happens on a timer (``_tick``).
-    Nothing happens on a node that has no log, such as a simulated node, or the temporary node of a ``zmesh`` command.
+    Nothing happens on a node that has no log, such as the temporary node of a ``zmesh`` command.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class Auditor:
         self._registry = registry
         self._control_plane_counts = control_plane_counts
         files = home.audit if not is_client else None
-        self._log = AuditLog(files, self._on_write_error) if files is not None else None
+        self._log = home.open_audit_log(self._on_write_error) if not is_client else None
         self._writer = _EntryWriter(self._runtime, registry, self._log)
         self.record = self._writer.record
         self._rulings = _RulingRecorder(home.open_rulings() if files is not None else None, self._writer)
@@ -318,7 +318,7 @@ class _CheckpointSchedule:
 class _EntryWriter:
     """Passes entries to the thread of the ``AuditLog``, and plans a checkpoint that will cover them."""
 
-    def __init__(self, runtime: NodeRuntime, registry: Registry, log: AuditLog | None) -> None:
+    def __init__(self, runtime: NodeRuntime, registry: Registry, log: AuditWriter | None) -> None:
         self._runtime = runtime
         self._registry = registry
         self.log = log
@@ -593,7 +593,7 @@ class LogIntegrity:
             self._damaged_log = end.log
         return count
 
-    async def _end_of(self, log: AuditLog) -> LogEnd:
+    async def _end_of(self, log: AuditWriter) -> LogEnd:
         """Ask the log's thread for the number and the hash of the last entry."""
         ended: asyncio.Future[LogEnd] = self._runtime.loop.create_future()
 

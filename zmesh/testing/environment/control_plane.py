@@ -25,7 +25,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.node.control.member_events import MemberNotices
-from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PolicyNotice
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
@@ -181,8 +181,10 @@ class ControlProcess(MachineProcess):
     ) -> None:
         self.node_id = host.identity
         self.rulings = rulings
-        self.record = _initial_record(host, incarnation, client, zone)
-        own = Alive(contact_of(self.record), life=0, version=self.record.version, record_hash=b"", certificate=b"")
+        certificate = rulings.certificate_of(self.node_id)
+        self.record = replace(_initial_record(host, incarnation, client, zone), certificate=certificate)
+        version = self.record.version
+        own = Alive(contact_of(self.record), life=0, version=version, record_hash=b"", certificate=certificate)
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")
         data = encode_record(self.record)
@@ -206,6 +208,8 @@ class ControlProcess(MachineProcess):
         # There is one stream per address. Until it is open, the newest message of each kind waits.
         self._streams: dict[str, Stream] = {}
         self._waiting: dict[str, dict[str, ControlFrame]] = {}
+        self._expelled: set[str] = set()
+        self._reported_policy = rulings.policy()
 
     def view(self) -> Iterable[str]:
         """Return the ids of the members that this node knows."""
@@ -215,10 +219,16 @@ class ControlProcess(MachineProcess):
         """Return the nodes that should appear in the registry soon: new members, and those asked to admit this node."""
         return self._notices.awaited().union(self.machine.seed_names())
 
+    def revocation_of(self, node_id: str) -> str:
+        """Return why a node was revoked, as far as this one knows, or else "". Its connections are refused then."""
+        return self.rulings.revocation_of(self.rulings.certificate_of(node_id))
+
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: Any) -> None:
         """Handle a handshake or a membership message. A message for another node is ignored."""
+        if self.revocation_of(sender):
+            return
         if isinstance(message, SimulatedHandshake):
             self._receive_handshake(now, message)
         elif message.node_id == self.node_id:
@@ -284,7 +294,8 @@ class ControlProcess(MachineProcess):
             self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
         # Rulings are applied before anything else from that node, which they may revoke.
         self._announce_rulings(self.rulings.merge(handshake.rulings))
-        self.perform_all(self.machine.meet(now, contact))
+        if not self.revocation_of(contact.node_id):
+            self.perform_all(self.machine.meet(now, contact))
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -302,6 +313,7 @@ class ControlProcess(MachineProcess):
                 # In a large mesh, the node learns a member's address only once it has asked for it with ``find``.
                 if self.machine.view.is_small_mesh or alive.node_id in self.addresses.address_of:
                     self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
+                self.rulings.note_member(alive.node_id)
                 self._notices.handle_event(kind, alive, reason, has_ended=has_ended)
             case NotifyRecord(alive, record):
                 self._notices.handle_record(alive, record)
@@ -315,9 +327,21 @@ class ControlProcess(MachineProcess):
             case BumpIncarnation(above):
                 self._notify(IncarnationNotice(above))
             case RulingsChanged():
+                self._expel_revoked()
                 order = self.rulings.policy()
-                if order is not None:
+                if order is not None and order != self._reported_policy:
+                    self._reported_policy = order
                     self._notify(PolicyNotice(order))
+
+    def _expel_revoked(self) -> None:
+        for node_id, address in self.addresses.address_of.items():
+            reason = self.revocation_of(node_id)
+            if reason and node_id not in self._expelled:
+                self._expelled.add(node_id)
+                self.machine.expel(node_id, self.rulings.certificate_of(node_id))
+                network = self.host.world.network
+                network.close(self.host, network.at_address[address])
+                self._notify(ExpelledNotice(node_id, reason))
 
     def send_to_member(self, to: Contact, message: MembershipMessage) -> None:
         """Send over a connection. Until it is open, the newest message of each kind waits."""
@@ -380,7 +404,7 @@ class SimulatedControl:
         self._process.find(node_id)
 
     def refresh_rulings(self) -> None:
-        """Announce a policy that was signed here."""
+        """Announce the rulings that were signed here."""
         self._process.refresh_rulings()
 
     def rulings_digest(self, node_id: str) -> int:

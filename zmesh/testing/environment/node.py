@@ -22,13 +22,22 @@ from zmesh.node.environment import CertificateIssuer, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.registry.control_events import ControlNotice
 from zmesh.security import Authority, Identity, RunningNode
-from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
+from zmesh.security.crypto.keys import signing_public_of
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
-from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
+from zmesh.testing.authority import (
+    SimulatedRulings,
+    administration_of,
+    audit_log_of,
+    certificate_of,
+    mesh_id_of,
+    rulings_of,
+    signing_seed_of,
+)
 from zmesh.testing.environment.control_plane import (
     ControlProcess,
     SimulatedControl,
@@ -58,7 +67,7 @@ class SimulatedHome:
     """The ``NodeHome`` of a simulated node: its name, its keys and its storage."""
 
     addresses: tuple[str, ...] = ()
-    # A simulated node has no audit log, because a thread would write it.
+    # A simulated node has no files of an audit log.
     audit: AuditFiles | None = None
 
     def __init__(
@@ -89,8 +98,8 @@ class SimulatedHome:
             curve_public=key_of(node_id),
             curve_secret=b"",
             signing_seed=b"",
-            certificate=b"",
-            authority_public=b"",
+            certificate=certificate_of(host.world, mesh, node_id),
+            authority_public=signing_public_of(signing_seed_of(mesh)),
             gate_public=b"",
             gate_secret=b"",
         )
@@ -115,11 +124,14 @@ class SimulatedHome:
     def open_rulings(self) -> Rulings:
         return rulings_of(self._host, self.identity.mesh)
 
+    def open_audit_log(self, on_error: Callable[[str], None]) -> AuditWriter | None:
+        return audit_log_of(self._host.world)
+
     def inventory(self) -> None:
         return None
 
     def administration(self) -> Administration:
-        """Return the authority's interface, for policies. There are no certificates to revoke: stop a host instead."""
+        """Return the authority's interface. Unless the world is certified, it can only sign policies."""
         if not self.has_authority():
             raise KeystoreError(f"the CA of a simulated mesh is on its first host, {self._founder}")
         return administration_of(self._host, self.identity.mesh)
@@ -349,7 +361,7 @@ class SimulatedPlanes:
         """Pass a message to the data plane or the control plane. Returns False if it belongs to neither."""
         opened = self._open
         if isinstance(message, CARRIED):  # These are the message types of the data plane.
-            if opened is not None and opened.is_open:
+            if opened is not None and opened.is_open and not opened.process.revocation_of(sender):
                 opened.transports.receive(sender, message)
             return True
         if is_control(message):
