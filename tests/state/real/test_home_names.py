@@ -11,7 +11,7 @@ from tests.state.real.test_state_faults import child, three_vote
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
 from zmesh.base.model import now_ms
-from zmesh.security import Keystore
+from zmesh.security import Administration, Keystore
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.voters import VoterSettings
 
@@ -280,6 +280,22 @@ async def test_a_fallback_host_passes_the_replica_to_a_permanent_node(home):
         server = await mesh.node("planner", voter=True)
         await until(lambda: "auditor" in replicas_on(server), "the permanent node runs the replica")
         await advance(reporter, 2)
+
+
+@in_loop
+async def test_no_program_runs_the_replica_of_a_revoked_name(home):
+    await run_alone(home, "planner", 0)
+    keystore = Keystore(home, "default")
+    # A machine cannot revoke its own names, so the ruling is made as on another machine with the root CA key.
+    administration = Administration(keystore.authority(), keystore.rulings(), ["vault"])
+    administration.revoke("planner", {}, now_ms())
+    async with Mesh(home) as mesh:
+        reporter = await mesh.node("reporter")
+        with pytest.raises(zmesh.MinorityPartition):
+            await plan(reporter, ConsistencyLevel.STRONG).get()
+        assert replicas_on(reporter) == ()
+    administration.reinstate("planner", now_ms())
+    await run_alone(home, "reporter", 1)
 
 
 @in_loop
