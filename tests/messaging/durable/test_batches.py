@@ -48,6 +48,24 @@ def test_a_span_is_stored_as_its_records_would_be(changes, options, rows):
     assert size_of(batch) == size_of(as_records(batch))
 
 
+@pytest.mark.parametrize(
+    ("headers", "origin", "stored_headers"),
+    [
+        ({"zmesh-revoked": "5"}, "", None),
+        ({"zmesh-revoked": "5", "zmesh-sender": "proof"}, "c", {"zmesh-sender": "proof"}),
+        ({"zmesh-revoked": "5", "zmesh-origin": "d"}, "c", None),
+        (None, "c", {"zmesh-origin": "c"}),
+        ({"zmesh-origin": "d"}, "c", {"zmesh-origin": "d"}),
+        (dict.fromkeys("wxyz", ""), "c", dict.fromkeys("wxy", "") | {"zmesh-origin": "c"}),
+    ],
+)
+def test_a_peer_can_name_an_origin_but_cannot_mark_a_message_as_replayed(headers, origin, stored_headers):
+    span = DurableSpan(9, 1, 15, 3, [7], 1, 1000, 50, "a:f", [b"one"], trace=headers)
+    batch = DurableBatch(bytes(16), [], 77, [DurableBatchOptions(0, 77, 3, origin=origin)], [span])
+    ((stored, _),) = spans_of(batch, "a", 5000, lambda *_: True)
+    assert stored.trace == stored_headers
+
+
 def received_by(monkeypatch, cls, method):
     """Collects the batches or acks that a method gets."""
     received = []

@@ -164,6 +164,19 @@ async def test_who_is_refused_at_the_port_for_tls_is_written_down(home: Path) ->
     assert "127.0.0.1" in refused.who
 
 
+@in_loop
+async def test_connections_that_are_refused_just_before_a_stop_are_written_down(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a = await mesh.node("a", tls=True)
+        for _ in range(5):
+            reader, writer = await asyncio.open_connection("127.0.0.1", inspect_node(a).tls_ports["a"])
+            writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            await reader.read()
+            writer.close()
+        await until(lambda: a.statistics().refused_connections == 5, "all are refused")
+    assert sum(entry.count for entry in entries(home, AuditEvent.CONNECTION_REFUSED)) == 5
+
+
 # -- countersignatures -------------------------------------------------------------------------------------------------
 
 

@@ -58,6 +58,33 @@ async def test_watcher_can_neither_join_nor_delete_a_queue_group(mesh, durable):
         await delete_durable_group(ClientRights(phone, Frontend.COMMAND), "news", "q")
 
 
+@pytest.mark.parametrize(
+    ("topic", "remedy"),
+    [
+        ("news", 'omit that option, or else it needs the line may.subscribe-to = ["news"]'),
+        ("secret", 'it needs the line may.subscribe-to = ["secret"], or only may.watch = ["secret"] without that'),
+    ],
+    ids=["watched", "forbidden"],
+)
+@simulated
+async def test_refusal_of_a_blocking_subscription_names_that_option(mesh, topic, remedy):
+    _, phone = await pair(mesh, WATCH)
+    with pytest.raises(zmesh.Refused) as of_loop:
+        await phone.topic(topic).subscribe(overflow=zmesh.Overflow.BLOCK)
+    with pytest.raises(zmesh.Refused) as of_agent:
+        await (await phone.register_agent()).join_group(topic, overflow=zmesh.Overflow.BLOCK)
+
+    @zmesh.subscriber(topic, overflow=zmesh.Overflow.BLOCK)
+    async def show(value: int) -> None:
+        pass
+
+    await phone.serve(show)
+    (problem,) = (problem.reason for problem in phone.problems() if problem.kind == "paused_by_policy")
+    for text in str(of_loop.value), str(of_agent.value), problem:
+        assert f"with overflow=Overflow.BLOCK, which makes publishers wait: {remedy}" in text
+        assert "in a queue group" not in text
+
+
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("watcher", ["ignores the policy", "was a member before", "publishes itself"])
 @simulated
