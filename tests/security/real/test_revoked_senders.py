@@ -7,7 +7,7 @@ import pytest
 
 import zmesh
 from tests.security.real.test_revoked import certificate_at, machines, sees
-from tests.support.real_meshes import PATIENCE_S, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of, until
 from zmesh.base.model import now_ms
 from zmesh.security import Keystore
 
@@ -40,6 +40,7 @@ async def test_replacement_for_a_lost_disk_is_served_and_the_old_messages_can_be
         await mesh.stop("lamp")
         (tmp_path / "lamp").rename(tmp_path / "lost")
         await mesh["desk"].revoke("lamp")
+        await until(lambda: mesh["desk"].statistics().refused_by_policy == 2, "the old messages are refused")
         await send(await mesh.start("lamp", join=mesh["desk"].invite(free_name="lamp")), [b"new"], sealed=sealed)
         await mesh.stop("lamp")
         await mesh.stop("desk")
@@ -51,6 +52,25 @@ async def test_replacement_for_a_lost_disk_is_served_and_the_old_messages_can_be
         with zmesh.StoredDeadLetters(tmp_path / "desk/default/nodes/desk/messages.sqlite") as stored:
             assert stored.replay([letter.letter for letter in stored.all()]) == 2
         assert await handled_by(await mesh.start("desk"), 2) == [("lamp", b"old 1"), ("lamp", b"old 2")]
+
+
+@in_loop
+async def test_machine_that_was_off_tells_a_replacement_from_the_revoked_machine(tmp_path):
+    async with machines(tmp_path, "desk", "door", "lamp") as mesh:
+        await mesh["door"].register_agent(DOOR)
+        await send(mesh["lamp"], [b"old"])
+        await mesh.stop("lamp")
+        await mesh.stop("door")
+        (tmp_path / "lamp").rename(tmp_path / "lost")
+        await mesh["desk"].revoke("lamp")
+        await mesh.start("lamp", join=mesh["desk"].invite(free_name="lamp"))
+        # Another node of the machine meets the replacement first.
+        other = zmesh.AgentNetwork(config(tmp_path / "door", "door/other", bootstrap=mesh["desk"].info().addresses))
+        async with other:
+            await until(lambda: sees(other, "lamp"), "the replacement is known")
+        door = await mesh.start("door")
+        (letter,) = await door.dead_letters()
+        assert "lamp was revoked" in letter.error
 
 
 @in_loop
@@ -96,11 +116,11 @@ async def test_end_of_a_delegation_refuses_only_the_machines_that_depend_on_it(t
 @in_loop
 async def test_handler_that_blocks_the_event_loop_gets_no_further_message(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:
-        desk = mesh["desk"]
-        reader = await desk.register_agent(DOOR)
+        await mesh["desk"].register_agent(DOOR)
         await send(mesh["lamp"], [b"%d" % number for number in range(5)])
         await mesh.stop("lamp")
-        await reader.close()
+        await mesh.stop("desk")
+        desk = await mesh.start("desk")
         handled = []
 
         def revoke_sender(message):

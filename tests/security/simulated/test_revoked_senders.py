@@ -189,6 +189,28 @@ async def test_node_that_was_off_refuses_the_messages_once_it_is_back(mesh):
     await letters_of(mesh, desk, 5)
 
 
+@unhurried
+async def test_messages_of_a_machine_that_is_known_to_be_revoked_are_refused_at_the_start(mesh):
+    hub, desk, laptop = await office(mesh)
+    await Door(is_free=False).install(desk)
+    await send(laptop, range(5))
+    await revoke(hub)
+    await desk.start()
+    await letters_of(mesh, desk, 5)
+
+
+@unhurried
+async def test_messages_behind_a_running_handler_are_replayed_in_order(mesh):
+    hub, desk, laptop = await office(mesh)
+    await (door := Door(is_free=False)).install(desk)
+    await send(laptop, range(3))
+    await send(laptop, range(3, 6))
+    await revoke(hub)
+    door.is_free = True
+    await replay(mesh, desk, 5)
+    await expect(mesh, door, range(6))
+
+
 @pytest.mark.parametrize("ahead_s", [3600.0, -3600.0])
 @pytest.mark.parametrize("restarts", [True, False])
 @unhurried
@@ -259,6 +281,21 @@ async def test_messages_forwarded_for_an_ephemeral_machine_are_refused(mesh, to,
     await expect(mesh, door, [])
     await replay(mesh, desk, 5)
     await expect(mesh, door, range(5))
+
+
+@unhurried
+async def test_messages_that_arrive_after_the_revocation_do_not_wait_for_their_reader(mesh):
+    hub, desk, laptop = await office(mesh, laptop_roles=(EPHEMERAL_MARK,))
+    await desk.agent(DOOR)
+    await asyncio.sleep(2)
+    desk.host.kill()
+    await send(laptop, range(5))
+    laptop.host.kill()
+    await revoke(hub)
+    await desk.start()
+    await asyncio.sleep(2)
+    await desk.agent(DOOR)
+    await letters_of(mesh, desk, 5)
 
 
 @pytest.mark.parametrize("to", [DOORS, "commands"], ids=["capability", "queue"])
