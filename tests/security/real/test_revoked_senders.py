@@ -18,6 +18,7 @@ MINUTE_MS = 60_000
 async def send(node, payloads, **options):
     """Send the payloads together, and wait until the door's node has stored them."""
     sender = await node.register_agent()
+    await node.dead_letters()  # This opens the journal, so that the messages share a span.
     await node.registry.wait_for_agent(DOOR, timeout_s=PATIENCE_S)
     for receipt in await asyncio.gather(*(sender.send(DOOR, each, durable=True, **options) for each in payloads)):
         await receipt.delivered()

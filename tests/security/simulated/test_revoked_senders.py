@@ -6,10 +6,10 @@ import functools
 import pytest
 
 import zmesh
-from tests.messaging.durable.simulated.test_moves import machine
-from tests.support.directed import directed
+from tests.support.directed import DirectedNode, directed
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
 from zmesh.testing.authority import certify
+from zmesh.testing.environment.machine import SimulatedMachine
 
 DOOR = 20
 DOORS = zmesh.Capability("door")
@@ -69,6 +69,11 @@ async def send(node, numbers, to=DOOR, *, durable=True):
         sends = (network.send(to, b"%d" % number, durable=durable) for number in numbers)
     await node.call(lambda: asyncio.gather(*sends))
     await asyncio.sleep(1)
+
+
+async def stop(node):
+    await node.leave()
+    node.host.kill()
 
 
 def revoke(hub):
@@ -235,16 +240,16 @@ async def test_clock_of_the_sender_makes_no_difference(mesh, restarts, ahead_s):
 async def test_moved_inbox_keeps_its_senders_standing(mesh, former_node, moment):
     certify(mesh.world, {})
     hub = await mesh.node("hub")
-    laptop = await machine(mesh, "laptop")()
-    desk = machine(mesh, "desk")
-    first = await desk()
-    second = await desk()
+    laptop = await mesh.node("laptop")
+    desk = SimulatedMachine(mesh, "desk")
+    first = await DirectedNode(mesh, "").start_on(desk)
+    second = await DirectedNode(mesh, "").start_on(desk)
     await Door(is_free=False).install(second)
     await send(laptop, range(5))
-    await laptop.stop()
-    await second.stop()
+    await stop(laptop)
+    await stop(second)
     if former_node == "running" or "replay" in moment:
-        second = await desk()
+        second = await DirectedNode(mesh, "").start_on(desk)
     if moment == "after the move":
         reader = await first.agent(DOOR)
         await mesh.until(lambda: first.statistics.durable_inbox_bytes, 20.0)
@@ -256,7 +261,7 @@ async def test_moved_inbox_keeps_its_senders_standing(mesh, former_node, moment)
     if "replay" in moment:
         await replay(mesh, second, 5)
         if former_node == "stopped":
-            await second.stop()
+            await stop(second)
     await (door := Door()).install(first)
     await expect(mesh, door, [] if moment == "before the move" else range(5))
 
