@@ -126,11 +126,13 @@ async def test_handler_that_blocks_the_event_loop_gets_no_further_message(tmp_pa
 
         def revoke_sender(message):
             handled.append(message.payload)
+            if len(handled) != 2:  # The first message was attempted before the restart, and is delivered alone.
+                return
             Keystore(tmp_path / "desk", "default").administration().revoke("lamp", {}, now_ms())
             # The control plane's thread finds the ruling, while the event loop stays blocked.
             while not node_of(desk).access.standing.may_exclude_anyone():
                 time.sleep(0.01)
 
         await desk.register_agent(DOOR, handler=revoke_sender)
-        await until(lambda: desk.statistics().refused_by_policy == 4, "the other messages are refused")
-        assert (handled, len(await desk.dead_letters())) == ([b"0"], 4)
+        await until(lambda: desk.statistics().refused_by_policy == 3, "the other messages are refused")
+        assert (handled, len(await desk.dead_letters())) == ([b"0", b"1"], 3)
