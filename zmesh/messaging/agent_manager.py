@@ -61,7 +61,7 @@ from zmesh.messaging.agent import (
 )
 from zmesh.messaging.denials import Denials
 from zmesh.messaging.durable.groups.directory import GroupDirectory
-from zmesh.messaging.durable.locator import encode_target
+from zmesh.messaging.durable.locator import target_and_pin
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.groups import Groups
@@ -78,6 +78,7 @@ from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.addresses import AddressMatcher
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
@@ -189,13 +190,14 @@ class AgentManager:
         self._homes = _AgentHomes(runtime, registry, self._agents, peers.expected_records)
         runtime.on_agents_version = self._note_agents_version
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
-        self.held = HeldMessages(plane, registry, resume_window_s, self._outbox_to, self._wait_and_append)
+        matcher = AddressMatcher(runtime, registry)
+        self.held = HeldMessages(plane, registry, matcher, resume_window_s, self._outbox_to, self._wait_and_append)
         self.recipients = Recipients(
-            plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
+            plane, registry, self.router, matcher, self.groups, durable, directory, self._agents, member_absence_s
         )
         durable.locator = self.recipients
 
-        self._announcer = _AgentAnnouncer(runtime, registry, self.denials, agents_changed)
+        self._announcer = _AgentAnnouncer(runtime, registry, matcher, self.denials, agents_changed)
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry_timer: asyncio.TimerHandle | None = None
         # These agents have cached routes, which ``forget_routes`` must discard.
@@ -512,7 +514,7 @@ class AgentManager:
                 destination = own_agent
                 outbox = self.local
 
-            route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
+            route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers(), to)
             try:
                 if is_immediate or destination is own_agent:
                     number: int | None = await self._append(route, payload)
@@ -706,7 +708,7 @@ class AgentManager:
         # downgraded to a zmesh version that does not support session keys.
         if options.is_durable:
             self.recipients.warn_if_sealed_for_ephemeral(to_agent, node_id)
-            return await self._send_durable(agent, to_agent, sealer.seal(data, [node_id], purpose), options)
+            return await self._send_durable(agent, to, sealer.seal(data, [node_id], purpose), options, to_agent)
         key = None
         # Encryption with a session key adds more overhead, which could push a large message over the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
@@ -718,11 +720,14 @@ class AgentManager:
         # end the session.
         if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
-        if to_agent in self.held.queues:
-            return await self._send_behind_held(route, data)
-        if key is not None:
+        is_held = to_agent in self.held.queues
+        if key is not None and not is_held:
             agent.route_cache.sealed[to_agent] = route, key
             self._agents_with_routes[agent] = None
+        if isinstance(to, Capability):
+            route = replace(route, capability=to)  # The cached route is for messages to the agent's id.
+        if is_held:
+            return await self._send_behind_held(route, data)
         return Receipt(route.outbox, await self._append(route, data))
 
     def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
@@ -744,23 +749,27 @@ class AgentManager:
         for agent in self._agents_with_routes:
             agent.route_cache.sealed.clear()
 
-    async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
+    async def _send_durable(
+        self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions, sealed_for: int | None = None
+    ) -> Receipt:
         """Send a message that survives restarts. This node stores the message until the receiver has stored it.
 
-        A message to a capability goes to another agent with that capability if the chosen one is lost.
+        A message to a capability goes to another agent with that capability if the chosen one is lost. If it is
+        sealed, its agent is chosen already, and is ``sealed_for``.
         """
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         target = ""  # A message without a target can go to no other agent.
+        pin = None
         if isinstance(to, Capability):
             await self._wait_for_discovery(agent, to)
-            target = encode_target(to)
-            to_agent = self.router.choose(to, agent.agent_id).agent_id
+            to_agent = self.router.choose(to, agent.agent_id).agent_id if sealed_for is None else sealed_for
+            target, pin = target_and_pin(to, to_agent, is_sealed=options.is_sealed)
         else:
             check_agent_id(to)
             to_agent = to
         outbox = self.durable.outbox or await self.durable.open_outbox()
-        return await outbox.submit(agent.agent_id, to_agent, data, options, target)
+        return await outbox.submit(agent.agent_id, to_agent, data, options, target, pin=pin)
 
     # -- messages that the network sends without an ``Agent`` ----------------------------------------------------------
 
@@ -984,11 +993,13 @@ class _AgentAnnouncer:
         self,
         runtime: NodeRuntime,
         registry: Registry,
+        matcher: AddressMatcher,
         denials: Denials,
         send_to_mesh: Callable[[tuple[AgentRecord, ...]], None],
     ) -> None:
         self._runtime = runtime
         self._registry = registry
+        self._matcher = matcher
         self._denials = denials
         self._send_to_mesh = send_to_mesh
         self.records: dict[int, AgentRecord] = {}
@@ -1014,10 +1025,12 @@ class _AgentAnnouncer:
             concurrency=concurrency,
         )
         self.records[agent_id] = record
+        if previous is not None:
+            self._matcher.own_agent_changed(previous, record)
         self._registry.table.change_own_agent(agent_id, record)
 
     def remove(self, agent_id: int) -> None:
-        del self.records[agent_id]
+        self._matcher.own_agent_changed(self.records.pop(agent_id), None)
         self._registry.table.change_own_agent(agent_id, None)
 
     def announce_soon(self) -> None:

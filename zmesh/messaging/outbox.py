@@ -30,7 +30,7 @@ from zmesh.base.limits import (
     LAST_CHUNK_BYTES,
     RECORD_OVERHEAD_BYTES,
 )
-from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageType
+from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge
 from zmesh.messaging.protocol.backpressure import FullMailbox
@@ -99,6 +99,7 @@ class Route(Struct, eq=False):
     encoding: Encoding = BYTES
     is_job_work: bool = False
     options: SendOptions | None = None  # The route of an agent's messages was made from these options.
+    capability: Capability | None = None  # The messages were sent to this, and ``to_agent`` was chosen for it.
     # While the route has an open record group, senders append to this list of it.
     payloads: list[bytes] | None = None
 
@@ -120,15 +121,35 @@ class _RouteWithoutMailbox(Route):
         return None
 
 
-def message_route(outbox: Outbox, from_agent: int, to: int, options: SendOptions, trace: TraceHeaders | None) -> Route:
-    """The route of an agent's messages with these options."""
+def message_route(
+    outbox: Outbox,
+    from_agent: int,
+    to: int,
+    options: SendOptions,
+    trace: TraceHeaders | None,
+    capability: Capability | None = None,
+) -> Route:
+    """The route of an agent's messages with these options. ``capability`` is what ``to`` was chosen for, if any."""
     # On the wire, adding ``SEALED`` to the type marks a message as end-to-end encrypted.
     message_type = options.message_type + SEALED if options.is_sealed else options.message_type
     priority = options.priority
     ttl_ms = options.ttl_ms
     encoding = options.encoding
     is_job_work = False
-    return Route(outbox, MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding, is_job_work, options)
+    return Route(
+        outbox,
+        MESSAGE,
+        to,
+        from_agent,
+        message_type,
+        priority,
+        ttl_ms,
+        trace,
+        encoding,
+        is_job_work,
+        options,
+        capability,
+    )
 
 
 def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int, priority: int = NORMAL) -> Route:
@@ -194,10 +215,12 @@ class Outbox(SendQueue):
         "_interleaved_routes",
         "_lone_request",
         "_open_route",
+        "capabilities",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
         "ids",
+        "last_capability",
         "loads",
         "next_record",
         "origin",
@@ -230,6 +253,10 @@ class Outbox(SendQueue):
         self.correlations: list[int] = []
         self.ids: list[str] = []
         self.timestamps: list[int] = []
+        # A frame names only agent ids, so a link notes which capability its unsent messages were sent to. Each key is a
+        # record number from which on the value applies, and ``last_capability`` is the last value.
+        self.capabilities: dict[int, Capability | None] | None = None
+        self.last_capability: Capability | None = None
         # ``append_control`` and ``append_for_request`` reuse their last routes.
         self._control_route: Route | None = None
         self._correlated_route: Route | None = None
@@ -506,6 +533,8 @@ class Outbox(SendQueue):
         """
         if self.preamble is not None and route.kind is not Kind.STATE:
             self.send_preamble()
+        if route.capability is not self.last_capability and self.capabilities is not None:
+            self.capabilities[self.next_record] = self.last_capability = route.capability
 
         previous = self._open_route
         if previous is not None:

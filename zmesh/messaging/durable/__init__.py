@@ -12,6 +12,7 @@ The terms of this package:
 - A **batch** is the spans that are sent in one record. An **ack** carries status reports and queries about spans.
 - A **work item** is a message to a **target**, a capability or a queue group, that any of several agents may handle.
   It is *reassignable*: the sender keeps it until it is handled, and moves it to another agent if the first is lost.
+- A **pinned** message was sent to a capability, but is never reassigned, because it names a node or is sealed.
 - A **producer id** identifies the process that numbered a message. It exposes a sender whose disk was rolled back.
 
 The modules, in the order of a message's path:

@@ -135,6 +135,7 @@ def stored_span(
         producer_id=options.producer_id,
         oldest=options.oldest,
         target=options.target,
+        pin=options.pin,
         earlier_attempts=options.attempts,
         is_poison_candidate=options.is_poison_candidate,
         origin=origin,

@@ -16,37 +16,18 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
-from msgspec import Struct
 
-from zmesh.base.model import Capability, has_generated_name
+from zmesh.base.model import Capability
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.control_codec import GroupState
+from zmesh.messaging.protocol.durable.codec import Pin
 from zmesh.messaging.protocol.durable.work_queue import Reachability
+from zmesh.messaging.routes.addresses import AddressMatcher, GroupQueue, Target
 from zmesh.messaging.routes.router import KEYED
-from zmesh.security.policy.enforcer import machine_of
 
-
-def are_interchangeable(node_id: str, other: str) -> bool:
-    """Whether one program may get either of these two different names, depending on the order of the starts."""
-    is_sibling = node_id != other and machine_of(node_id) == machine_of(other)
-    return is_sibling and has_generated_name(node_id) and has_generated_name(other)
-
-
-class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
-    """A queue group as a target: the topic pattern that its members have joined, and the queue's name."""
-
-    pattern: str
-    name: str
-    # If another group seems to have replaced this one, but that is not certain yet, this is the other group's pattern.
-    # The event is stored just in case, and is dropped once the replacement is confirmed.
-    unless_replaced_by: str = ""
-    # A publisher that is cut off from the mesh *holds* an extra copy of each event, for groups that it cannot know yet
-    # (``groups/held.py``). That copy lists the (pattern, name) of the queues that already have the event.
-    except_for: tuple[tuple[str, str], ...] = ()
-
-
-Target = Capability | GroupQueue
+# What messages were sent to, unless that was an agent id: an encoded target, or a pin.
+Address = str | Pin
 
 
 class EligibleGroup(NamedTuple):
@@ -75,16 +56,20 @@ def group_for_event(eligible_groups: Iterable[EligibleGroup], topic: str, publis
 
 
 def encode_target(target: Target) -> str:
-    """Encode a target as the JSON string that the journal stores.
-
-    A message for a named node has no target, so it stays with the agent that was chosen. Nodes before version 0.9
-    would ignore the name, and pass the message to any agent with the capability.
-    """
+    """Encode a target as the JSON string that the journal stores."""
     if isinstance(target, GroupQueue):
         return msgspec.json.encode(target).decode()
-    if target.node is not None:
-        return ""
     return msgspec.json.encode({"name": target.name, "choice": target.choice, "key": target.key}).decode()
+
+
+def target_and_pin(to: Capability, agent_id: int, *, is_sealed: bool = False) -> tuple[str, Pin | None]:
+    """Return the encoded target or else the pin of a message to a capability, for which ``agent_id`` was chosen.
+
+    No other agent takes over a message for a named node, and no other node could decrypt a sealed one.
+    """
+    if to.node is not None or is_sealed:
+        return "", Pin(agent_id, to.name, to.node)
+    return encode_target(to), None
 
 
 @lru_cache(maxsize=1024)
@@ -97,6 +82,18 @@ def address_of(encoded: str) -> int:
 HELD: Final = address_of("")
 
 
+def waiting_id(address: Address) -> int:
+    """The id under which messages wait in the outbox while no agent matches their address."""
+    return address_of(msgspec.json.encode(address).decode() if isinstance(address, Pin) else address)
+
+
+def receiver_of(stored: StoredSpan) -> int:
+    """The agent that a span is for, even while the span is stored under the ``waiting_id`` of its pin."""
+    if stored.pin is not None and stored.to_agent == waiting_id(stored.pin):
+        return stored.pin.agent_id
+    return stored.to_agent
+
+
 def is_queue(encoded: str) -> bool:
     """Whether an encoded target is a queue. Only a queue's JSON has a ``type`` tag, so no decoding is needed."""
     return encoded.startswith('{"type"')
@@ -107,11 +104,19 @@ def is_in_backlog(stored: StoredSpan) -> bool:
     return is_queue(stored.target) and stored.to_agent in (HELD, address_of(stored.target))
 
 
+@lru_cache(maxsize=1024)
 def decode_target(encoded: str) -> Target:
     """The inverse of ``encode_target``. Raises ``msgspec.DecodeError``."""
     kind: type[Any] = GroupQueue if is_queue(encoded) else Capability
     target: Target = msgspec.json.decode(encoded, type=kind)
     return target
+
+
+def target_of(address: Address) -> Target:
+    """What the sender has named. Raises ``msgspec.DecodeError``."""
+    if isinstance(address, Pin):
+        return Capability(address.capability, node=address.node)
+    return decode_target(address)
 
 
 def may_overtake(encoded: str) -> bool:
@@ -129,6 +134,8 @@ class AgentLocator(Protocol):
     A ``StoredSpan`` is a run of consecutive messages in the journal. An *ephemeral* machine may disappear with its
     disk, so its outgoing messages wait on a permanent node, its *server*, which delivers them on its behalf.
     """
+
+    matcher: AddressMatcher
 
     # -- agents and queue groups ---------------------------------------------------------------------------------------
 
@@ -152,6 +159,9 @@ class AgentLocator(Protocol):
 
     def is_pattern_mismatch(self, received: StoredSpan) -> bool:
         """Whether these are events of a queue for a typed subscriber of this node that does not match their topic."""
+
+    def is_address_mismatch(self, received: StoredSpan) -> bool:
+        """Whether these messages are for an agent of this node that is not what their sender addressed."""
 
     def end_state_of(self, target: Target, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""

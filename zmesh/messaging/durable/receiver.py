@@ -33,7 +33,7 @@ from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl,
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, recall_id_of
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
-from zmesh.messaging.durable.locator import AgentLocator, address_of
+from zmesh.messaging.durable.locator import AgentLocator, waiting_id
 from zmesh.messaging.durable.siblings.keys import SiblingKeys
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
 from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
@@ -332,7 +332,9 @@ class DurableInbox:
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
         must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
         if self._locator.is_pattern_mismatch(stored):
-            self._runtime.tasks.spawn(self._return_to_queue(effect.span))
+            self._runtime.tasks.spawn(self._move_to_outbox(effect.span))
+        elif (stored.target or stored.pin) and self._locator.is_address_mismatch(stored):
+            self._runtime.loop.call_soon(self._withhold, effect.span, prefix, decision)
         elif not decision:  # The policy may have changed while the messages waited.
             self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, prefix, decision)
         elif self.spans.earlier_on_other_paths(stored):
@@ -342,14 +344,26 @@ class DurableInbox:
         else:
             self._dispatch(DispatchedSpan(effect.span, prefix.last, stored, effect.attempt, counted=NONE_COUNTED))
 
-    async def _return_to_queue(self, span: ReceivedSpan) -> None:
-        """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
+    def _withhold(self, span: ReceivedSpan, prefix: ReceivedSpan, decision: bool | None) -> None:
+        """Keep messages from an agent that does not match their address. They wait a little, and then move on."""
+        now = self._runtime.clock()
+        if self._is_leaving:
+            return
+        if self.work.postpone_mismatched(now, span):
+            self._apply(self.machine.advance(now, []))
+        elif decision is False:
+            self._refuse_or_retry(span, prefix, decision)
+        else:
+            self._runtime.tasks.spawn(self._move_to_outbox(span))
+
+    async def _move_to_outbox(self, span: ReceivedSpan) -> None:
+        """Move messages that their agent must not get to this node's outbox, where they wait for one that matches."""
         copy = await self.spans.copy_of(span)
         if copy is None:
             self._drop(span, LossCause.DAMAGED, DAMAGED)
             return
         try:
-            await self._take_over(copy, address_of(copy.target))
+            await self._take_over(copy, waiting_id(copy.address))
         except JournalError as error:
             self._apply(self.machine.failed(self._runtime.clock(), span, str(error)))
         else:
@@ -390,7 +404,9 @@ class DurableInbox:
 
         # The policy may have changed meanwhile.
         rechecked, decision = self._policy.check(prefix)
-        if not decision:
+        if (stored.target or stored.pin) and self._locator.is_address_mismatch(stored):
+            self._withhold(span, rechecked, decision)
+        elif not decision:
             self._refuse_or_retry(span, rechecked, decision)
         elif is_intact:
             self._dispatch(DispatchedSpan(span, rechecked.last, stored, effect.attempt, counted=rechecked.last))

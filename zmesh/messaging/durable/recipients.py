@@ -22,6 +22,8 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
+from msgspec import DecodeError
+
 from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Capability, Encoding, MessageState
@@ -34,14 +36,12 @@ from zmesh.messaging.durable.groups.members import MS_PER_S, KnownMembers, Local
 from zmesh.messaging.durable.locator import (
     HELD,
     EligibleGroup,
-    GroupQueue,
-    Target,
     address_of,
-    are_interchangeable,
     decode_target,
     encode_target,
     group_for_event,
     is_queue,
+    target_of,
 )
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.storage.members import StoredGroupMember
@@ -54,6 +54,7 @@ from zmesh.messaging.protocol.control_codec import (
 )
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.addresses import AddressMatcher, GroupQueue, Target, are_interchangeable
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions, checked_payload
 from zmesh.registry.registry import Registry
@@ -104,6 +105,7 @@ class Recipients:
         plane: DataPlane,
         registry: Registry,
         router: Router,
+        matcher: AddressMatcher,
         groups: Groups,
         durable: DurableMessages,
         directory: GroupDirectory,
@@ -115,6 +117,7 @@ class Recipients:
         self._links = plane.links
         self._registry = registry
         self._router = router
+        self.matcher = matcher
         self._groups = groups
         self._durable = durable
         self._directory = directory
@@ -388,7 +391,10 @@ class Recipients:
 
     def choose_agent(self, target: Capability, from_agent: int) -> int | None:
         with suppress(UnknownAgent, Refused):
-            return self._router.choose(target, from_agent).agent_id
+            chosen = self._router.choose(target, from_agent)
+            # The messages for an id go to its owner, which may be another agent than the chosen one.
+            if self.home_of(chosen.agent_id) == chosen.node_id:
+                return chosen.agent_id
         return None
 
     def eligible_groups(self, queue: GroupQueue) -> list[EligibleGroup]:
@@ -427,12 +433,11 @@ class Recipients:
         ]
 
     def _present_and_allowed(self, members: Iterable[int], key: PatternAndQueue) -> tuple[int, ...]:
-        pattern, queue_name = key
+        queue = GroupQueue(*key)
         return tuple(
             member
             for member in members
-            if self.reachability(member) is Reachability.PRESENT
-            and self.may_receive_from_group(member, pattern, queue_name)
+            if self.reachability(member) is Reachability.PRESENT and self.matcher.matches(member, queue)
         )
 
     def _lacks_healthy_member(self, key: PatternAndQueue) -> bool:
@@ -451,6 +456,13 @@ class Recipients:
             return False
         return not matches(typed.group, received.group)
 
+    def is_address_mismatch(self, received: StoredSpan) -> bool:
+        try:
+            target = target_of(received.address)
+        except DecodeError:
+            return False
+        return not self.matcher.matches_locally(received.to_agent, target)
+
     def end_state_of(self, target: Target, topic: str = "") -> GroupState | None:
         """Return DELETED or REPLACED if the target is a durable group that needs no more copies, and otherwise None."""
         if not isinstance(target, GroupQueue) or self._known_members.current((target.pattern, target.name)):
@@ -465,7 +477,7 @@ class Recipients:
         target = decode_target(work.target)
         if isinstance(target, GroupQueue):
             return self._workers_of_queue(target, work)
-        return self._workers_with_capability(target.name)
+        return self._workers_with_capability(target)
 
     def _workers_of_queue(self, queue: GroupQueue, work: StoredSpan) -> list[int]:
         key = queue.pattern, queue.name
@@ -479,12 +491,11 @@ class Recipients:
                 workers.append(member)
         return workers
 
-    def _workers_with_capability(self, capability: str) -> list[int]:
+    def _workers_with_capability(self, capability: Capability) -> list[int]:
         found: list[int] = []
         with suppress(UnknownAgent):
-            capable = self._registry.capable(capability)
-            may_offer = self._runtime.access.may_offer
-            found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, capability)]
+            capable = self._registry.capable(capability.name)
+            found = [agent_id for agent_id, _, _ in capable if self.matcher.matches(agent_id, capability)]
         return [agent_id for agent_id in found if self.reachability(agent_id) is Reachability.PRESENT]
 
     # -- ``AgentLocator``: what the policy allows ----------------------------------------------------------------------

@@ -48,7 +48,7 @@ from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.letter_copies.keys import key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
-from zmesh.messaging.durable.locator import AgentLocator, encode_target
+from zmesh.messaging.durable.locator import AgentLocator, target_and_pin
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.receiver import NOT_HANDLED, DurableInbox
 from zmesh.messaging.durable.siblings.keys import SiblingKeys
@@ -865,7 +865,7 @@ class DurableMessages:
         if agent_id is None:
             where = "" if to.node is None else f" on {to.node!r}"
             raise UnknownAgent(f"no active agent has the capability {to.name!r}{where}")
-        return outbox.resend_dead_letter(letter, agent_id, encode_target(to))
+        return outbox.resend_dead_letter(letter, agent_id, *target_and_pin(to, agent_id))
 
     async def purge(self, letters: Iterable[int] | None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""

@@ -25,12 +25,12 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
 from zmesh.messaging.durable.forwarding.proofs import has_proof
-from zmesh.messaging.durable.locator import are_interchangeable
 from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
 from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedSpan, SentSpan
 from zmesh.messaging.protocol.durable.receiver import SUSPECTED_AT_START, DurableReceiver
+from zmesh.messaging.routes.addresses import are_interchangeable
 from zmesh.security.policy.enforcer import NOBODY
 
 CACHED_BYTES: Final = 16 * 1024 * 1024

@@ -25,18 +25,20 @@ from zmesh.messaging.durable.expiry import wait_deadline
 from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
     HELD,
+    Address,
     AgentLocator,
-    GroupQueue,
-    address_of,
     decode_target,
     is_queue,
     may_overtake,
+    waiting_id,
 )
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
+from zmesh.messaging.protocol.durable.codec import Pin
 from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
+from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.messaging.runtime import NodeRuntime
 
 # Work is taken over only after this delay. The sender may reassign it first, or this node may still find the sender
@@ -363,7 +365,7 @@ class WaitingMessages:
 
     def _report_absent(self, waiting: dict[int, WaitingSample], absent_in_inbox: Container[int]) -> None:
         """End the problems that are solved, and begin or update the others."""
-        sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
+        sources = {agent: _source(agent, spans[0]) for agent, (spans, _) in waiting.items()}
         for source in self._open_sources:
             if source not in sources.values():
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
@@ -410,28 +412,33 @@ class StuckAgentReporter:
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
 
-def _source(agent: int, encoded_target: str) -> str:
-    """Return the source of a problem. A queue is described by name, because its address is only a hash."""
-    return _describe_receiver(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
+def _source(agent: int, span: StoredSpan) -> str:
+    """Return the source of a problem. An address is described by name, because its ``waiting_id`` is only a hash."""
+    return _describe_receiver(agent, span.address) if agent == waiting_id(span.address) else str(agent)
 
 
 def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     ids = list(islice((message_id for span in spans for message_id in span.ids()), MAX_NAMED))
     if count > MAX_NAMED:
         ids.append("...")
-    targets = dict.fromkeys(span.target for span in spans)
-    remedy = " or ".join(_describe_receiver(agent, target) for target in islice(targets, MAX_NAMED))
-    receiver = "their queue group" if agent == address_of(spans[0].target) else f"agent {agent}"
+    addresses = dict.fromkeys(span.address for span in spans)
+    remedy = " or ".join(_describe_receiver(agent, address) for address in islice(addresses, MAX_NAMED))
+    receiver = f"agent {agent}"
+    if agent == waiting_id(spans[0].address):
+        receiver = "their queue group" if is_queue(spans[0].target) else "their receiver"
     return (
         f"durable messages on this node are waiting for {receiver}, which is not running ({count:,}: "
         f"{', '.join(ids)}): start {remedy}"
     )
 
 
-def _describe_receiver(agent: int, encoded_target: str) -> str:
+def _describe_receiver(agent: int, address: Address) -> str:
+    if isinstance(address, Pin):
+        where = "" if address.node is None else f" on {address.node!r}"
+        return f"an agent with the id {address.agent_id} and the capability {address.capability!r}{where}"
     try:
-        target = decode_target(encoded_target)
-    except msgspec.DecodeError:  # The target is "" if the message was addressed to an agent id.
+        target = decode_target(address)
+    except msgspec.DecodeError:  # The address is "" if the message was addressed to an agent id.
         return f"an agent with the id {agent}"
     if isinstance(target, GroupQueue):
         return f"a subscriber in the queue group {target.name!r} of group {target.pattern!r}"

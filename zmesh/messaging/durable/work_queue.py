@@ -42,13 +42,15 @@ from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of, wait_deadline
 from zmesh.messaging.durable.locator import (
+    Address,
     AgentLocator,
-    GroupQueue,
     address_of,
     decode_target,
     group_for_event,
     is_queue,
     may_overtake,
+    target_of,
+    waiting_id,
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans
@@ -59,6 +61,7 @@ from zmesh.messaging.protocol.durable.codec import (
     AssignmentUpdate,
     Bookmark,
     DurableBatchAck,
+    Pin,
     SequencePosition,
     SequenceSpan,
 )
@@ -74,6 +77,7 @@ from zmesh.messaging.protocol.durable.effects import (
 )
 from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.messaging.protocol.durable.work_queue import MAX_PREFETCH, AbsenceTracker, Reachability, ranges_of
+from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------
@@ -173,7 +177,7 @@ class WorkQueue:
 
     There are two reasons to reassign work:
 
-    - Its agent is lost (``plan_for_lost_agents``).
+    - Its agent is lost, or does not match its address any more (``plan_for_lost_agents``).
     - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
 
@@ -213,6 +217,8 @@ class WorkQueue:
         self._assigned = shipper.workload.assigned
         # The locator looks up agents and nodes. An agent's *home* is the node that it runs on.
         self._locator = locator
+        # These lookups treat an agent as absent while it does not match the address of its work.
+        self._addresses = shipper.addresses
         self._acks = acks
         self._journal_id = spans.table.journal.journal_id
         self._absences = AbsenceTracker(takeover_s)
@@ -236,7 +242,9 @@ class WorkQueue:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._workload.spans or self._stale_copies.by_sequence or self._spans.kept)
+        return bool(
+            self._workload.spans or self._stale_copies.by_sequence or self._spans.kept or self._addresses.pinned
+        )
 
     def begin_check(self, now: float) -> bool:
         """Start the periodic check, and return True, if it is due."""
@@ -245,7 +253,7 @@ class WorkQueue:
         self.check_at = now + CHECK_S
         self.report_stale_copies()
         agents_with_work = self._workload.unfinished
-        self._absences.keep_only(agents_with_work)
+        self._absences.keep_only([*agents_with_work, *self._addresses.failed_checks])
         if self._holder_deadlines:
             deadlines = self._holder_deadlines.items()
             self._holder_deadlines = {agent: deadline for agent, deadline in deadlines if agent in agents_with_work}
@@ -261,7 +269,7 @@ class WorkQueue:
     def ask_for_progress(self) -> None:
         questions: dict[str, list[SequencePosition]] = {}
         for to_agent, priority, last in list(self._assigned.sequences()):
-            node_id = self._locator.home_of(to_agent)
+            node_id = self._addresses.home_of(to_agent)
             if node_id == self._runtime.node_id:
                 # This node does not ask itself. If the agent has moved here from another node, resend all its work.
                 # The inbox drops any duplicates.
@@ -286,8 +294,8 @@ class WorkQueue:
         now = self._runtime.clock()
         moves: list[Move] = []
         for (agent_id, _, encoded), spans in list(self._workload.spans.items()):
-            reachability = self._locator.reachability(agent_id)
-            is_lost = self._absences.must_reassign(now, agent_id, reachability)
+            is_lost = self._absences.must_reassign(now, agent_id, self._addresses.reachability(agent_id))
+            reachability = self._addresses.reachability_for(agent_id, encoded)
             if reachability is Reachability.PRESENT:
                 continue
             target = decode_target(encoded)
@@ -300,12 +308,25 @@ class WorkQueue:
             # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
             end_state = self._locator.end_state_of(target)
             if end_state is None:
-                moves += self._reserve_substitutes(agent_id, spans, is_lost=is_lost)
+                moves += self._reserve_substitutes(agent_id, encoded, spans, is_lost=is_lost)
             else:
                 for span in self._oldest_not_moving(spans):
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
                     self.revoke(span, [span])
+        for (agent_id, _, pin), spans in self._addresses.pinned.items():
+            moves += self._plan_for_pinned(now, agent_id, pin, spans)
         return self._begin_reassignment(moves)
+
+    def _plan_for_pinned(self, now: float, agent_id: int, pin: Pin, spans: Collection[SentSpan]) -> list[Move]:
+        """Move pinned messages away from a mismatched agent, and back once their agent matches again."""
+        if agent_id == waiting_id(pin):
+            return self._reserve_substitutes(agent_id, pin, spans, is_lost=True)
+        is_lost = self._absences.must_reassign(now, agent_id, self._addresses.reachability(agent_id))
+        # ``KeptRecovery`` must first find out which of the kept messages were handled.
+        is_kept = next(iter(spans)) in self._assigned
+        if is_kept or not self._addresses.has_failed(agent_id, pin):
+            return []
+        return self._reserve_substitutes(agent_id, pin, spans, is_lost=is_lost)
 
     def _may_have_missed_reports(self, oldest: SentSpan) -> bool:
         """Whether another node may have finished an agent's work while this node was stopped."""
@@ -336,7 +357,7 @@ class WorkQueue:
                 yield from (expiry_of(self._spans.stored[span], now, self._runtime) for span in spans)
 
     def _has_substitute(self, stored: StoredSpan) -> bool:
-        target = decode_target(stored.target)
+        target = target_of(stored.address)
         if isinstance(target, GroupQueue):
             return bool(self._locator.eligible_groups(target))
         return self._substitute_for(stored) is not None
@@ -344,13 +365,22 @@ class WorkQueue:
     def _oldest_not_moving(self, spans: Iterable[SentSpan]) -> list[SentSpan]:
         return list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE))
 
-    def _reserve_substitutes(self, agent_id: int, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
+    def _reserve_substitutes(
+        self, agent_id: int, address: Address, spans: Collection[SentSpan], *, is_lost: bool
+    ) -> list[Move]:
         """Choose substitutes for the oldest spans of an unreachable agent, and reserve room with them."""
         moves: list[Move] = []
         for span in self._oldest_not_moving(spans):
             stored = self._spans.stored[span]
-            may_move = is_lost or self.is_unsent(span)
-            substitute = self._substitute_for(stored) if may_move else None
+            if not (is_lost or self.is_unsent(span)):
+                break
+            substitute = self._substitute_for(stored)
+            if (
+                substitute is None
+                and self._addresses.has_failed(agent_id, address)
+                and not self._has_substitute(stored)
+            ):
+                substitute = waiting_id(address)  # There, the span does not block the agent's other messages.
             if substitute is None or substitute == agent_id:
                 break  # Later messages must not overtake this span.
             moves.append((span, substitute))
@@ -361,6 +391,8 @@ class WorkQueue:
 
     def _substitute_for(self, stored: StoredSpan) -> int | None:
         """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
+        if stored.pin is not None and not stored.target:
+            return self._pinned_agent(stored, stored.pin)
         target = decode_target(stored.target)
         if isinstance(target, GroupQueue):
             return self._claim_substitute_in(target, stored)
@@ -368,6 +400,14 @@ class WorkQueue:
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self._workload.work_of, default=None)
         return self._locator.choose_agent(target, stored.senders[0])
+
+    def _pinned_agent(self, stored: StoredSpan, pin: Pin) -> int | None:
+        """Return the agent of pinned messages, if it may have them now."""
+        if not self._locator.matcher.matches(pin.agent_id, target_of(pin)):
+            return None
+        if stored.origin and not self._locator.may_forward(stored, pin.agent_id):
+            return None
+        return pin.agent_id
 
     def _claim_substitute_in(self, queue: GroupQueue, stored: StoredSpan) -> int | None:
         """Choose the least busy member that has room for a span of published events. Returns None if it must wait.
@@ -410,9 +450,9 @@ class WorkQueue:
         """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
         # For each node, this has the sequences to reclaim, each with its last number.
         reclaims: dict[str, dict[OutboxKey, int]] = {}
-        for (agent_id, _, _), spans in self._workload.spans.items():
-            for span in self._to_reclaim(agent_id, oldest=next(iter(spans)), newest=next(reversed(spans))):
-                node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
+        for (agent_id, _, target), spans in self._workload.spans.items():
+            for span in self._to_reclaim(agent_id, target, oldest=next(iter(spans)), newest=next(reversed(spans))):
+                node_id = self._addresses.home_of(agent_id) or self._spans.stored[span].node
                 reclaims.setdefault(node_id, {})[span.sequence] = span.last
 
         agents_with_work = self._workload.unfinished
@@ -433,7 +473,7 @@ class WorkQueue:
         """Fill ``stopped_holders``, but only while a reassignment is being delayed, so that the questions end."""
         for (agent_id, _, _), spans in self._workload.spans.items():
             oldest = next(iter(spans))
-            if not self._may_have_missed_reports(oldest) or self._locator.home_of(agent_id) is not None:
+            if not self._may_have_missed_reports(oldest) or self._addresses.home_of(agent_id) is not None:
                 continue
             holder = self._spans.stored[oldest].node
             is_lost = self._absences.must_reassign(now, agent_id, Reachability.ABSENT)
@@ -441,12 +481,12 @@ class WorkQueue:
             if is_delayed and not self._locator.is_up(holder):
                 self.stopped_holders[oldest.sequence] = holder
 
-    def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
+    def _to_reclaim(self, agent_id: int, target: str, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
         """Return those of an agent's oldest and newest span that should be reclaimed.
 
         A node answers for a whole sequence, so the spans between these two need not be examined.
         """
-        reachability = self._locator.reachability(agent_id)
+        reachability = self._addresses.reachability_for(agent_id, target)
         if reachability is Reachability.ABSENT:
             return [span for span in (oldest, newest) if not self.is_unsent(span)]
         if reachability is Reachability.SILENT:
@@ -549,7 +589,7 @@ class WorkQueue:
         """The node that may have stored a span, if any."""
         if self.is_unsent(span):
             return None
-        return self._locator.home_of(span.to_agent) or stored.node
+        return self._addresses.home_of(span.to_agent) or stored.node
 
     def remove(self, span: SentSpan) -> None:
         """Delete a span that another node delivers now. Its receipts stay in use."""
@@ -604,7 +644,7 @@ class WorkQueue:
 
     def _may_report_on(self, node_id: str, agent_id: int) -> bool:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
-        return self._locator.home_of(agent_id) in (node_id, None)
+        return self._addresses.home_of(agent_id) in (node_id, None)
 
     def _holds_kept_messages(self, node_id: str, report: SequencePosition | SequenceSpan) -> bool:
         """Whether a node has a sequence's kept messages. It may finish one after its agent's id has moved."""
@@ -699,7 +739,8 @@ class WorkQueue:
     def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
         """Answer a node that is back, and asks which of its stored messages it must still handle."""
         for position in positions:
-            self._absences.restart_timeout(position.to_agent)
+            if not self._addresses.is_mismatched(position.to_agent):
+                self._absences.restart_timeout(position.to_agent)
         self._send_assignments(node_id, positions)
 
     def _send_assignments(self, node_id: str, positions: Iterable[SequencePosition]) -> None:
@@ -744,7 +785,19 @@ class WorkQueue:
 # At this interval, a sender is asked which work is still assigned to this node.
 ASK_S: Final = 0.5
 SUSPENSION_S: Final = 10.0  # After this long, work resumes without an answer, because the sender may be gone for good.
+# Messages for an agent that does not match their address wait this long, for it to add the capability or join the queue
+# group, or for their sender to reassign them. They are checked again at the second interval.
+MISMATCH_WAIT_S: Final = 5.0
+MISMATCH_CHECK_S: Final = 0.1
+MAX_MISMATCHED: Final = 10_000  # The end of that wait is remembered for this many sequences.
 MAX_FINISHED: Final = 256  # A leaving node makes bookmarks of this many of the most recently finished sequences.
+
+
+class _MismatchWait(NamedTuple):
+    """The mismatched messages of a sequence up to the number ``last`` wait until ``deadline``."""
+
+    last: int
+    deadline: float
 
 
 class ReceivedWork:
@@ -785,6 +838,7 @@ class ReceivedWork:
         # Maps a sequence to the time when its sender last reclaimed it.
         self.reclaimed_at: dict[SequenceKey, float] = {}
         self._finished: BoundedTable[SequenceKey, None] = BoundedTable(MAX_FINISHED)
+        self._mismatch_waits: BoundedTable[SequenceKey, _MismatchWait] = BoundedTable(MAX_MISMATCHED)
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
@@ -816,9 +870,24 @@ class ReceivedWork:
     def _sender_of(self, sequence: SequenceKey) -> str:
         return self._acks.senders.get(sequence.journal_id, "")
 
+    def postpone_mismatched(self, now: float, span: ReceivedSpan) -> bool:
+        """Requeue a delivery whose agent does not match its address. Returns False if it has waited long enough."""
+        wait = self._mismatch_waits.get(span.sequence)
+        if wait is None or span.first > wait.last:
+            wait = _MismatchWait(self._machine.last(span.sequence), now + MISMATCH_WAIT_S)
+            self._mismatch_waits.put(span.sequence, wait)
+        has_expired = span.expires_at is not None and span.expires_at <= now
+        if now >= wait.deadline or has_expired:
+            return False
+        self._machine.suspend(now, span.sequence, MISMATCH_CHECK_S)
+        self._machine.shorten(span, span.first - 1)
+        return True
+
     # -- asking senders what is left -----------------------------------------------------------------------------------
 
     def agent_registered(self, agent_id: int) -> None:
+        for sequence in [each for each in self._mismatch_waits if each.to_agent == agent_id]:
+            del self._mismatch_waits[sequence]
         self.suspend_and_ask(self._sequences.get(agent_id, ()))
 
     def mesh_changed(self) -> None:

@@ -1,21 +1,24 @@
 """Carries the messages that never left this node over to a restarted agent (docs/spec/03-data-plane.md, section 8.4).
 
 A session ends with the peer's process, but an agent with a fixed id outlives it. The old process cannot have seen a
-message that was never transmitted, so such a message is safe to send to the agent's next process.
+message that was never transmitted, so such a message is safe to send to the agent's next process. If it was sent to a
+capability, that process must match the address.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
+from itertools import pairwise
 from math import ceil, inf
 from typing import Final
 
 from msgspec.structs import replace
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.model import MessageState
+from zmesh.base.model import Capability, MessageState
 from zmesh.base.records import NodeRecord
 from zmesh.errors import MessageFailed, NetworkError, PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
@@ -26,6 +29,7 @@ from zmesh.messaging.outbox import Label, Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, ReceivedFrame, RecordGroup, decode_frame, record_count, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import UnacknowledgedFrame
+from zmesh.messaging.routes.addresses import AddressMatcher, AgentInstance
 from zmesh.messaging.routes.router import has_room
 from zmesh.registry.registry import Registry
 
@@ -55,6 +59,7 @@ class HeldBatch:
         self.queued_at = queued_at
         self.expires_at = queued_at + route.ttl_ms / 1000 if route.ttl_ms else inf
         self.labels: list[Label] = []  # The list is empty unless the user has chosen ids and timestamps.
+        self.chosen: AgentInstance | None = None  # The messages were first meant for this agent.
         self.forwarded: list[Receipt] = []
         self.cause = ""
         self._detail = ""
@@ -142,12 +147,15 @@ class HeldMessages:
     For example, agent 2 crashes, and ten messages collect in the link to its node. The node starts again, so ``take``
     moves them here before the link closes. Once the registry lists agent 2 again, ``mesh_changed`` appends them to the
     new link. Until all have been appended, further messages to agent 2 must queue behind them, by ``add``.
+
+    Messages to a capability that the new agent 2 does not match are *withheld*. They block no others, and keep waiting.
     """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
+        matcher: AddressMatcher,
         resume_window_s: float,
         outbox_to: Callable[[int], Outbox],
         append: Callable[[Route, bytes, Label, float | None], Awaitable[int]],
@@ -156,10 +164,12 @@ class HeldMessages:
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
+        self._matcher = matcher
         self._outbox_to = outbox_to
         self._append = append
         self.resume_window_s = resume_window_s
         self.queues: dict[int, HeldQueue] = {}  # The key is the receiving agent.
+        self._withheld: dict[int, HeldQueue] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._added = 0
         plane.links.on_restart.append(self.take)
@@ -185,6 +195,8 @@ class HeldMessages:
             if numbers is not None and batch.first not in numbers:
                 continue
             link.moved.update(dict.fromkeys(range(batch.first, batch.first + len(batch.payloads)), batch))
+            agent = self._registry.agents_of(link.node_id)[batch.route.to_agent]
+            batch.chosen = AgentInstance(link.node_id, self._registry.incarnation_of(link.node_id), agent.since_ms)
             queue = self.queues.setdefault(batch.route.to_agent, HeldQueue())
             queue.batches.appendleft(batch)
             queue.previous_home = (link.node_id, self._registry.incarnation_of(link.node_id))
@@ -265,8 +277,28 @@ class HeldMessages:
         """Forward the messages whose agents are back."""
         if self._links.dead:
             self._take_from_dead_nodes()
+        for agent_id in list(self._withheld):
+            self._check_withheld(agent_id)
         for agent_id in list(self.queues):
             self._advance(agent_id)
+
+    def _check_withheld(self, agent_id: int) -> None:
+        """Return the withheld messages whose agent matches now to the front of its queue, and drop the overdue ones."""
+        withheld = self._withheld[agent_id]
+        remaining: deque[HeldBatch] = deque()
+        for batch in reversed(withheld.batches):
+            if self._matches(batch):
+                self.queues.setdefault(agent_id, HeldQueue()).batches.appendleft(batch)
+            else:
+                remaining.appendleft(batch)
+        withheld.batches = remaining
+        self._drop_overdue(agent_id, withheld)
+        if not withheld.batches:
+            del self._withheld[agent_id]
+
+    def _matches(self, batch: HeldBatch) -> bool:
+        capability = batch.route.capability
+        return capability is None or self._matcher.matches(batch.route.to_agent, capability, batch.chosen)
 
     def _advance(self, agent_id: int) -> None:
         queue = self.queues[agent_id]
@@ -294,6 +326,9 @@ class HeldMessages:
         """Append messages while there is room. This does not yield, so that a later request cannot overtake them."""
         while queue.batches:
             batch = queue.batches[0]
+            if not self._matches(batch):
+                self._withheld.setdefault(batch.route.to_agent, HeldQueue()).batches.append(queue.batches.popleft())
+                continue
             route = replace(batch.route, outbox=outbox, payloads=None)
             left_s = batch.expires_at - self._runtime.clock()
             if left_s <= 0:
@@ -330,7 +365,7 @@ class HeldMessages:
     # -- giving up -----------------------------------------------------------------------------------------------------
 
     def _check_later(self) -> None:
-        if self.queues and self._timer is None:
+        if (self.queues or self._withheld) and self._timer is None:
             self._timer = self._runtime.loop.call_later(CHECK_INTERVAL_S, self._check)
 
     def _check(self) -> None:
@@ -342,11 +377,12 @@ class HeldMessages:
         return self._runtime.clock() >= batch.queued_at + self.resume_window_s
 
     def _drop_overdue(self, agent_id: int, queue: HeldQueue) -> None:
-        reason = f"agent {agent_id} was not registered again within {self.resume_window_s:g} s after a restart"
         for batch in queue.batches:
             if self._runtime.clock() >= batch.expires_at:
                 self._expire(batch)
             elif self._is_overdue(batch):
+                agent = _describe_agent(agent_id, batch.route.capability)
+                reason = f"{agent} was not registered again within {self.resume_window_s:g} s after a restart"
                 self._fail(batch, LossCause.PEER_LOST, reason)
         queue.batches = deque(batch for batch in queue.batches if batch.payloads)
 
@@ -377,17 +413,27 @@ class HeldMessages:
         self._links.dead.clear()
         if self._timer is not None:
             self._timer.cancel()
-        for queue in self.queues.values():
+        for queue in (*self.queues.values(), *self._withheld.values()):
             if queue.forwarding is not None:
                 queue.forwarding.cancel()
             for batch in queue.batches:
                 self._fail(batch, LossCause.PEER_LOST, str(error))
             queue.is_empty.set()
         self.queues.clear()
+        self._withheld.clear()
+
+
+def _describe_agent(agent_id: int, capability: Capability | None) -> str:
+    if capability is None:
+        return f"agent {agent_id}"
+    where = "" if capability.node is None else f" on {capability.node!r}"
+    return f"agent {agent_id} with the capability {capability.name!r}{where}"
 
 
 def _unsent_batches(link: Link, agent_ids: Container[int]) -> Iterator[HeldBatch]:
     """Yield the link's messages for these agents that were never transmitted."""
+    capabilities = {0: None} | (link.capabilities or {})
+    changes = list(capabilities)
     for frame in link.sending.held:
         if frame.first < link.sent_below:
             continue
@@ -399,14 +445,18 @@ def _unsent_batches(link: Link, agent_ids: Container[int]) -> Iterator[HeldBatch
             labels = list(zip(group.ids or (), group.timestamps or (), strict=True))
             # A route has only one trace, so messages that each have their own need a batch each.
             parents = getattr(group, "parents", None)
-            step = 1 if parents else len(group.payloads)
-            for start in range(0, len(group.payloads), step):
+            count = len(group.payloads)
+            # It also has only one capability.
+            within = changes[bisect_right(changes, first) : bisect_right(changes, first + count - 1)]
+            bounds = range(count + 1) if parents else [0, *(number - first for number in within), count]
+            for start, end in pairwise(bounds):
                 trace = {"traceparent": parents[start]} if parents else trace_of(group)
                 route = Route(link, Kind.MESSAGE, *header, trace, group.encoding)
-                payloads = group.payloads[start : start + step]
+                route.capability = capabilities[changes[bisect_right(changes, first + start) - 1]]
+                payloads = group.payloads[start:end]
                 prefix = link.receipt_prefix
                 batch = HeldBatch(route, payloads, prefix, first + start, frame.committed_at, decoded.timestamp)
-                batch.labels = labels[start : start + step]
+                batch.labels = labels[start:end]
                 yield batch
 
 

@@ -283,6 +283,8 @@ class LargePayloadSender:
         self._outbox.flush()
         number = self._outbox.next_record
         self._outbox.next_record = number + 1
+        if self._outbox.capabilities is not None:
+            self._outbox.capabilities[number] = self._outbox.last_capability = route.capability
         # Chunks are small while the congestion window is small. The window grows only when acknowledgements arrive, so
         # ask the peer to acknowledge a small chunk immediately.
         wants_prompt_ack = end < len(view) and len(attachment) < ATTACHMENT_BYTES

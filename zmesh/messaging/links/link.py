@@ -234,6 +234,7 @@ class Link(FrameOutbox):
         self._optional_records = range(0)
         # These unsent messages outlive the link, and their receipts follow them (see ``held_messages.py``).
         self.moved: dict[int, DeliveryProgress] = {}
+        self.capabilities = {}
         # These messages were sent with ``wait_for_ready`` while there was no connection.
         self.waiting_for_ready: dict[int, None] = {}
         self._agents_version = 0  # This session has named the node's agents up to this version.
@@ -355,6 +356,9 @@ class Link(FrameOutbox):
         # The records count as sent only if all earlier ones have left too.
         if is_sent and first == self.sent_below:
             self.sent_below = first + count
+            if self.capabilities:
+                self.capabilities = {}
+                self.last_capability = None
             if self._sent_waiters.waiting:
                 self._sent_waiters.acknowledge(first + count)
         statistics = self._runtime.statistics

@@ -216,7 +216,7 @@ class CapabilityRoute:
         destination, outbox = self._router.choose_with_room(self._capability, self._from_agent)
         route = self._route_by_destination.get(destination)
         if route is None or route.outbox is not outbox or route.options != options or route.trace is not trace:
-            route = message_route(outbox, self._from_agent, destination.agent_id, options, trace)
+            route = message_route(outbox, self._from_agent, destination.agent_id, options, trace, self._capability)
         if self._is_counted:
             # The next choice depends on how many messages are still unacknowledged.
             outbox.want_ack()

@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from zmesh import Capability
 from zmesh.security import Keystore
 from zmesh.testing import inspect_node
 
@@ -48,6 +49,27 @@ async def test_sealed_messages_follow_their_agent_under_a_policy(home, is_encryp
         await first.register_agent(2, ["pack"], lambda message: got.append((message.sender_node, message.payload)))
         await until(lambda: len(got) == 3, "all are handled")
     assert got == [("shop", b"0"), ("shop", b"1"), ("shop", b"2")]
+
+
+@in_loop
+async def test_sealed_message_for_a_capability_waits_for_an_agent_that_has_it(home):
+    got = []
+    async with Mesh(home) as mesh:
+        first = await mesh.node(None)
+        second = await mesh.node(None)
+        shop = await mesh.node("shop")
+        await second.register_agent(2, ["pack"], get_stuck)
+        sender = await shop.register_agent(1)
+        await shop.registry.wait_for_agent(2)
+        await (await sender.send(Capability("pack"), b"order", durable=True, sealed=True)).delivered()
+        await second.leave_network()
+        successor = await first.register_agent(2, ["display"], lambda message: got.append(message.payload))
+        await sender.send(2, b"text", durable=True)
+        await until(lambda: got, "the message to the id is handled")
+        assert got == [b"text"]
+        successor.capabilities = ["pack"]
+        await until(lambda: len(got) == 2, "the sealed message is handled")
+    assert got == [b"text", b"order"]
 
 
 @in_loop

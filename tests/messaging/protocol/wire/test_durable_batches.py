@@ -37,6 +37,7 @@ DECODERS = {
     "post": decode_durable_batch,
     "note": decode_durable_ack,
     "spans": decode_durable_batch,
+    "pinned": decode_durable_batch,
     "outcomes": decode_durable_ack,
     "bookmark": decode_durable_ack,
     "move": decode_durable_ack,
@@ -80,7 +81,9 @@ def test_vectors(name: str) -> None:
     elif name == "note":
         meaning[3][0].append(1)
     if name in ("post", "spans"):
-        meaning[3] = [[*options, Encoding.BYTES] for options in meaning[3]]
+        meaning[3] = [[*options, Encoding.BYTES, None] for options in meaning[3]]
+    elif name == "move":  # Its options have no pin.
+        meaning[15][4][0][4][0][2].append(None)
     said = DECODERS[name](data)
     said = batch_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning

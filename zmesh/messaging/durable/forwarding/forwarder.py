@@ -30,7 +30,7 @@ from zmesh.messaging.durable.forwarding.wire import (
     transmit,
     with_payloads,
 )
-from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
+from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, PAUSED, RETURNED, STORED, SpanProgress
@@ -42,6 +42,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, MAX_TARGET_CHARS, DurableOutcome, ForwardedBatch
 from zmesh.messaging.protocol.durable.sender import BATCH_BYTES
 from zmesh.messaging.protocol.frames import SEALED
+from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry

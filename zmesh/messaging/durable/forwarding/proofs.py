@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import DecodeError, Struct, msgpack
 
 from zmesh.base.limits import MAX_TRACE_HEADERS
+from zmesh.messaging.durable.locator import receiver_of
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.transport.interfaces import BroadcastSigning
@@ -45,7 +46,7 @@ def _digests(span: StoredSpan) -> Iterator[bytes]:
     classes = (span.trace or {}).get(CLASSES_HEADER, "")
     # Sign only the destination that the sender chose: a group, else a capability or queue (``target``), else an agent.
     target = "" if span.group else span.target
-    to_agent = 0 if span.target else span.to_agent
+    to_agent = 0 if span.target else receiver_of(span)
     destination = span.group, target, to_agent
     common = destination, span.priority, span.message_type, span.encoding, span.timestamp_ms, classes
     for message_id, sender, payload in zip(span.ids(), span.senders, span.payloads or (), strict=True):

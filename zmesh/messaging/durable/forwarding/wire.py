@@ -84,6 +84,7 @@ def add_span(
         is_poison_candidate=stored.is_poison_candidate,
         origin=origin,
         encoding=stored.encoding,
+        pin=stored.pin,
     )
     span = DurableSpan(
         to_agent=stored.to_agent,

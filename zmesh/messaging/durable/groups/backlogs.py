@@ -26,7 +26,6 @@ from zmesh.messaging.durable.locator import (
     HELD,
     AgentLocator,
     EligibleGroup,
-    GroupQueue,
     address_of,
     decode_target,
     group_for_event,
@@ -36,6 +35,7 @@ from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
 from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.effects import OutboxKey
+from zmesh.messaging.routes.addresses import GroupQueue
 
 # A *step*, one call of ``choose``, normally reads this many rows, so that it never holds up the event loop.
 PAGE_ROWS: Final = 128

@@ -13,10 +13,11 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.table import Key
-from zmesh.messaging.durable.locator import HELD, GroupQueue, decode_target, encode_target
+from zmesh.messaging.durable.locator import HELD, decode_target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.messaging.runtime import NodeRuntime
 
 # The other machines may never return, so held events may use only a small part of the outbox.

@@ -16,7 +16,7 @@ from zmesh.base.process.tasks import query_each
 from zmesh.errors import NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.table import Key
-from zmesh.messaging.durable.locator import GroupQueue, decode_target
+from zmesh.messaging.durable.locator import decode_target
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.links.data_plane import DataPlane
@@ -29,6 +29,7 @@ from zmesh.messaging.protocol.control_codec import (
     GroupBacklog,
     GroupsReport,
 )
+from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.registry.registry import Registry
 
 # A node's answer is not read beyond this many backlogs, so that a faulty node cannot send without end.

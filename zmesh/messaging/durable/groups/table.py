@@ -18,8 +18,9 @@ from msgspec.structs import replace
 
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.wildcards import WildcardIndex, matches, overlaps
-from zmesh.messaging.durable.locator import EligibleGroup, GroupQueue
+from zmesh.messaging.durable.locator import EligibleGroup
 from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
+from zmesh.messaging.routes.addresses import GroupQueue
 
 # A group is identified by its pattern and its queue name.
 Key = tuple[str, str]

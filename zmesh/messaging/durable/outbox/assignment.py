@@ -118,7 +118,7 @@ class Assigner:
 
     def is_away(self, agent_id: int) -> bool:
         """Whether an agent is not known to be present, for any reason."""
-        return self._locator.reachability(agent_id) is not Reachability.PRESENT
+        return self._shipper.addresses.reachability(agent_id) is not Reachability.PRESENT
 
     async def drain_and_transfer(self) -> None:
         """Before this node leaves, send all waiting work to the reachable queue members, and wait for their acks."""
@@ -137,7 +137,8 @@ class Assigner:
     def assign_soon(self) -> None:
         """Start the task if there is any work, or have the running task take one more step."""
         self._is_step_due = True
-        if not self._is_assigning and (self._workload.spans or self.backlogs.all):
+        has_work = self._workload.spans or self.backlogs.all or self._shipper.addresses.pinned
+        if has_work and not self._is_assigning:
             self._is_assigning = True
             self._runtime.tasks.spawn(self._assign())
 
@@ -258,6 +259,7 @@ class Assigner:
         for part in self._work_queue.unfinished_parts(span, plan.after):
             moved = stored.part(part.first, part.last, payloads)
             moved.to_agent = new_agent
+            moved.node = ""
             commits.append(self._writer.submit_span(SubmittedSpan(moved, replaces=span)))
         return commits
 

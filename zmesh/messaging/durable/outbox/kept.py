@@ -91,7 +91,7 @@ class KeptMessages:
             if last_kept is None or stored.last > last_kept.last:
                 others.append(stored)
                 continue
-            span = self._shipper.add(stored)
+            span = self._shipper.add(stored, is_restored=True)
             if stored.node and not stored.target:
                 self._spans_naming_holder.append(span)
             self._shipper.assign(span, last_kept.node)

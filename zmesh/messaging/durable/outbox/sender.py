@@ -31,7 +31,7 @@ from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.expiry import expiry_of, start_ttl, update_expires_ms
-from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
+from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue, waiting_id
 from zmesh.messaging.durable.outbox.assignment import Assigner
 from zmesh.messaging.durable.outbox.kept import KeptMessages
 from zmesh.messaging.durable.outbox.renumbering import Renumberer
@@ -46,7 +46,7 @@ from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchAck, DurableOutcome, ForwardedBatch
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchAck, DurableOutcome, ForwardedBatch, Pin
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.sender import RECORD_BYTES
 from zmesh.messaging.protocol.frames import SEALED
@@ -153,7 +153,7 @@ class DurableOutbox:
         now = self._runtime.clock()
         spans = []
         for stored in self.kept.restore(self._restored):
-            span = self._shipper.add(stored)
+            span = self._shipper.add(stored, is_restored=True)
             spans.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
         self._restored = []
         self._shipper.apply(self.machine.restore(now, spans, self.table.last_numbers))
@@ -172,12 +172,19 @@ class DurableOutbox:
     # -- submitting new messages ---------------------------------------------------------------------------------------
 
     def submit(
-        self, from_agent: int, to_agent: int, payload: bytes, options: SendOptions, target: str, group: str = ""
+        self,
+        from_agent: int,
+        to_agent: int,
+        payload: bytes,
+        options: SendOptions,
+        target: str,
+        group: str = "",
+        pin: Pin | None = None,
     ) -> asyncio.Future[Receipt]:
         """Store a message. The future is done once it is on the disk. Raises ``JournalError``.
 
         ``target`` is a result of ``encode_target``, or "" for a message to this agent alone. ``group`` is where the
-        message was published.
+        message was published. With a ``pin``, the agent gets the message only while it matches that address.
 
         This runs for every message, so its three steps are not separate functions.
         """
@@ -197,7 +204,8 @@ class DurableOutbox:
         shares_row = False
         if span is not None:
             stored = span.stored
-            has_same_header = span.options == options and stored.target == target and stored.group == group
+            has_same_address = stored.target == target and stored.pin == pin and stored.group == group
+            has_same_header = span.options == options and has_same_address
             is_queue_event = group and target
             is_full = span.room_bytes < size or (is_queue_event and len(span.futures) >= MAX_QUEUE_SPAN)
             # A traced message has a span of its own. A sealed span has one sender, whose id is needed to decrypt it.
@@ -227,6 +235,7 @@ class DurableOutbox:
                 payloads=[],
                 payload_bytes=0,
                 target=target,
+                pin=pin,
                 group=group,
                 trace=trace,
                 encoding=options.encoding,
@@ -240,7 +249,7 @@ class DurableOutbox:
             self._add_to_next_commit(span)
             if is_queue(target):
                 self._queue_events.append(span)
-            rules_out_append = target or group or trace is not None or options.is_sealed
+            rules_out_append = target or pin or group or trace is not None or options.is_sealed
             if rules_out_append:
                 self._extendable.pop(to_agent, None)
             else:
@@ -297,9 +306,13 @@ class DurableOutbox:
 
     # -- submitting existing messages ----------------------------------------------------------------------------------
 
-    def resend_dead_letter(self, letter: StoredSpan, to_agent: int, target: str) -> asyncio.Future[Receipt]:
+    def resend_dead_letter(
+        self, letter: StoredSpan, to_agent: int, target: str, pin: Pin | None = None
+    ) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the agent that has failed. It keeps its id."""
-        return self.submit_and_reserve(SubmittedSpan(resent_span(letter, to_agent, self._runtime.wall_ms(), target)))
+        stored = resent_span(letter, to_agent, self._runtime.wall_ms(), target)
+        stored.pin = pin
+        return self.submit_and_reserve(SubmittedSpan(stored))
 
     def send_unsent(self, letter: StoredSpan) -> asyncio.Future[Receipt]:
         """Send a message that became a dead letter before it was sent, because the policy forbade its delivery."""
@@ -399,7 +412,13 @@ class DurableOutbox:
                 stored.to_agent = address_of(stored.target)
             self._workload.reserve(stored.to_agent, len(stored.senders))
         for span in submitted:
-            span.id_prefix = self.number(span.stored)
+            stored = span.stored
+            if stored.pin is not None and span.replaces is None:
+                # The messages must not overtake earlier ones that wait for their agent to match again.
+                waiting = waiting_id(stored.pin)
+                if (waiting, stored.priority, stored.pin) in self._shipper.addresses.pinned:
+                    stored.to_agent = waiting
+            span.id_prefix = self.number(stored)
         try:
             self.table.append([span.stored for span in submitted], lambda _, error: self._committed(submitted, error))
         except JournalError as error:  # The node has left meanwhile, or there are too many sequences.

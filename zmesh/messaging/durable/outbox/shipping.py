@@ -30,6 +30,7 @@ from zmesh.messaging.durable.batches import as_records
 from zmesh.messaging.durable.expiry import ttl_ms_of
 from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.outbox.addresses import OutboxAddresses
 from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
 from zmesh.messaging.durable.storage.rows import StoredSpan
@@ -115,6 +116,7 @@ class Shipper:
         self._loopback = loopback
         # The workload tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
         self.workload = WorkBacklog()
+        self.addresses = OutboxAddresses(locator, self.workload)
         self.machine = DurableSender(self.workload.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
         # The key is the name of the receiving node.
@@ -131,13 +133,18 @@ class Shipper:
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
-    def add(self, stored: StoredSpan) -> SentSpan:
+    def add(self, stored: StoredSpan, *, is_restored: bool = False) -> SentSpan:
         """Track a committed span. It is sent once the caller has given it to the machine."""
         span = self._spans.add(stored)
         if stored.origin:
             self._has_forwarded_spans = True
         if stored.target:
             self.workload.add(span, stored.target)
+        address = stored.target or stored.pin
+        if address:
+            self.addresses.add(span, stored, address, is_restored=is_restored)
+            if span.to_agent in self.addresses.failed_checks:
+                self.locate(span.to_agent)
         return span
 
     def remove(self, span: SentSpan) -> StoredSpan:
@@ -145,6 +152,11 @@ class Shipper:
         stored = self._spans.remove(span)
         if stored.target:
             self.workload.remove(span, stored.target)
+        elif stored.pin is not None:
+            self.addresses.remove_pinned(span, stored.pin)
+        if span.to_agent in self.addresses.failed_checks:
+            # The agent's other messages may have waited for this span. The caller has yet to tell the machine.
+            self._runtime.loop.call_soon(self._locate_if_known, span.to_agent)
         return stored
 
     def oldest(self, to_agent: int, priority: int) -> int:
@@ -160,6 +172,7 @@ class Shipper:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
         self.recall_delay.forget_absent_origins()
+        self.addresses.check_all()
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
@@ -175,7 +188,11 @@ class Shipper:
                 self.locate(agent_id)
 
     def locate(self, agent_id: int) -> None:
-        self.apply(self.machine.set_location(self._runtime.clock(), agent_id, self._locator.home_of(agent_id)))
+        self.apply(self.machine.set_location(self._runtime.clock(), agent_id, self.addresses.home_of(agent_id)))
+
+    def _locate_if_known(self, agent_id: int) -> None:
+        if agent_id in self.machine.agents:
+            self.locate(agent_id)
 
     def check_links(self) -> None:
         """Send again what was unacknowledged on connections that have ended."""
@@ -400,7 +417,14 @@ class Shipper:
             for part in parts:
                 # An entry of ``options`` applies to all following spans, so add one only when something changes.
                 target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
-                option_values = target, part.earlier_attempts, part.is_poison_candidate, part.origin, part.encoding
+                option_values = (
+                    target,
+                    part.earlier_attempts,
+                    part.is_poison_candidate,
+                    part.origin,
+                    part.encoding,
+                    part.pin,
+                )
                 options_key = span.to_agent, span.priority, part.producer_id, option_values
                 if options_key != previous_options_key:
                     previous_options_key = options_key

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zmesh.errors import Refused
-from zmesh.messaging.durable.locator import are_interchangeable
 from zmesh.messaging.durable.siblings.stopped import MachineJournals
+from zmesh.messaging.routes.addresses import are_interchangeable
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.sealing import Sealer, sealed_readers
 

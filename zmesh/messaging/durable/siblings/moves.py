@@ -471,5 +471,6 @@ class OutgoingSequence:
             is_poison_candidate=True,
             origin=part.origin,
             encoding=part.encoding,
+            pin=part.pin,
         )
         return MovedSpan(part.from_node, span, options)

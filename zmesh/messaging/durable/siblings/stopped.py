@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 
 from zmesh.base.bounded import BoundedTable
-from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
+from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target, target_of
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.codec import MovedSequence
@@ -71,7 +71,7 @@ class StoppedSiblings:
         if self._locator.reachability(span.to_agent) is Reachability.PRESENT:
             return True
         if not span.target:
-            return False
+            return span.pin is not None and self._locator.matcher.matches(span.pin.agent_id, target_of(span.pin))
         return self._has_worker(span) or self._locator.end_state_of(decode_target(span.target)) is not None
 
     def _can_pass_on(self, node_id: str, span: StoredSpan) -> bool:

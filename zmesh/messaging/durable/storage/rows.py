@@ -33,6 +33,8 @@ A head has the following parts, in this order. Flags in the byte of the message 
 The array of ``EXTENDED`` has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts``
 and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES.
 
+From storage format 14 on, a ``pin`` is stored as JSON in the header ``PIN_HEADER``, where earlier releases can skip it.
+
 Delivery attempts are not counted in these rows, but in the table ``attempts``. From version 4 on, a count of -1 there
 marks a message that has ended.
 """
@@ -41,22 +43,25 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from msgspec import Struct, msgpack
+from msgspec import DecodeError, Struct, json, msgpack
 from msgspec.structs import replace
 
 from zmesh.base.model import Encoding
 from zmesh.base.sqlite.journal import Row
 from zmesh.errors import check
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
+from zmesh.messaging.protocol.durable.codec import Pin
 
 NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
 # If ``StoredSpan.follows`` has this value, the span is stored whatever its sequence's last number is.
 UNCHECKED: Final = (1 << 64) - 1
 CHECKSUM_BYTES: Final = 4
+PIN_HEADER: Final = "zmesh-pin"
 
 
 class StoredSpan(Struct):
@@ -101,6 +106,7 @@ class StoredSpan(Struct):
 
     # A work item was sent to this capability or queue group (see ``encode_target`` in ``locator.py``).
     target: str = ""
+    pin: Pin | None = None  # Messages to a capability that are no work items have this instead of a target.
     # ``to_agent`` is on this node. The outbox sets it for work items, and for other messages that it keeps until they
     # are handled. Dead letters that were never sent have it too.
     node: str = ""
@@ -117,6 +123,11 @@ class StoredSpan(Struct):
     def sender_node(self) -> str:
         """In the inbox: the sender's node as the handler and the policy see it."""
         return self.origin or self.from_node
+
+    @property
+    def address(self) -> str | Pin:
+        """The span's target or pin, or "" if the messages were sent to an agent id."""
+        return self.target or self.pin or ""
 
     def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
         """Return the messages ``first`` to ``last`` as a new span. ``payloads`` are the whole span's payloads."""
@@ -279,9 +290,12 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
         text = f"{text}{_GROUP_SEPARATOR}{flag}{span.group}"
 
     trace = b""
-    if span.trace is not None:
+    headers = span.trace
+    if span.pin is not None:
+        headers = (headers or {}) | {PIN_HEADER: json.encode(span.pin).decode()}
+    if headers is not None:
         type_and_flags |= TRACED
-        trace = msgpack.encode(span.trace)
+        trace = msgpack.encode(headers)
         trace += _COUNT.pack(len(trace))
 
     # These are the fields of ``_Extension``. A plain tuple is faster to build.
@@ -354,13 +368,14 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
 
     # The extension and the trace are taken off the end, which leaves the two strings between them and the senders.
     trace = None
+    pin = None
     extension = _NO_EXTENSION
     if type_and_flags & EXTENDED:
         body, tail = _split_tail(body)
         extension = _extension_decoder.decode(tail)
     if type_and_flags & TRACED:
         body, tail = _split_tail(body)
-        trace = _trace_decoder.decode(tail)
+        trace, pin = _split_pin(_trace_decoder.decode(tail))
     producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
     last = number_of(row)
     # In a row of the outbox, this string is the target. The caller knows the table, and moves it to ``target``.
@@ -386,12 +401,23 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         trace=trace,
         producer_id=producer_id,
         target=target,
+        pin=pin,
         node=node,
         origin=origin,
         earlier_attempts=earlier_attempts,
         is_poison_candidate=is_poison_candidate,
         encoding=encoding,
     )
+
+
+def _split_pin(headers: dict[str, str]) -> tuple[dict[str, str] | None, Pin | None]:
+    """Separate a row's headers into those of its trace, and its pin."""
+    if PIN_HEADER not in headers:
+        return headers, None
+    pin = None
+    with suppress(DecodeError):  # A peer can send any header.
+        pin = json.decode(headers.pop(PIN_HEADER), type=Pin)
+    return headers or None, pin
 
 
 def _split_tail(body: bytes) -> tuple[bytes, bytes]:

@@ -75,6 +75,15 @@ class TracedDurableRecord(DurableRecord, frozen=True):
 MAX_TARGET_CHARS: Final = 4096
 
 
+class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The address of messages to a capability that only the chosen agent may handle."""
+
+    agent_id: WireAgentId
+    capability: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)]
+    # The sender has named this node or machine.
+    node: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] | None
+
+
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Options for the messages of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
 
@@ -93,6 +102,7 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     # If the sender has taken these messages over from another node, this is that node's name.
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
     encoding: Encoding = Encoding.BYTES
+    pin: Pin | None = None
 
 
 class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
