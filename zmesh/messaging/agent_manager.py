@@ -190,7 +190,7 @@ class AgentManager:
         self._homes = _AgentHomes(runtime, registry, self._agents, peers.expected_records)
         runtime.on_agents_version = self._note_agents_version
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
-        matcher = AddressMatcher(runtime, registry)
+        self._matcher = matcher = AddressMatcher(runtime, registry)
         self.held = HeldMessages(plane, registry, matcher, resume_window_s, self._outbox_to, self._wait_and_append)
         self.recipients = Recipients(
             plane, registry, self.router, matcher, self.groups, durable, directory, self._agents, member_absence_s
@@ -375,6 +375,7 @@ class AgentManager:
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
         self._runtime.access.mesh_changed()
+        self._matcher.mesh_changed()
         self._clear_route_caches()
         if self._homes.unlisted:
             self._homes.forget_listed()

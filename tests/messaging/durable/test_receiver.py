@@ -396,7 +396,7 @@ async def test_a_replayed_letter_is_handled_although_its_sender_has_let_go_of_it
     await b.call(nine.close)
     await b.call(b.network.replay_dead_letters, [first.letter])
     done = []
-    await b.agent(9, handler=lambda message: done.append(message.payload))
+    await b.agent(9, [WORK.name], handler=lambda message: done.append(message.payload))
     await mesh.until(lambda: done == [b"bad 0"], 2.0)
     explanation = await b.call(b.network.why, first.message_id)
     assert (explanation.state, held_bytes(b)) == ("handled", 0)

@@ -7,8 +7,9 @@ import pytest
 
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.messaging.durable.storage.members import MemberTable, StoredGroupMember
-from zmesh.messaging.durable.storage.rows import StoredSpan, pack_row, unpack_row
+from zmesh.messaging.durable.storage.rows import PIN_HEADER, StoredSpan, pack_row, unpack_row
 from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
+from zmesh.messaging.protocol.durable.codec import Pin
 
 
 def message(number, **fields):
@@ -25,6 +26,23 @@ def change(path, statement, *values):
 def test_a_row_keeps_its_group_and_whether_its_sender_has_it_too(group, is_reassignable):
     found = unpack_row(*pack_row(1, message(1, from_node="a", group=group, is_reassignable=is_reassignable)))
     assert (found.from_node, found.group, found.is_reassignable) == ("a", group, is_reassignable)
+
+
+@pytest.mark.parametrize("trace", [None, {"traceparent": "00-1"}])
+@pytest.mark.parametrize("pin", [None, Pin(9, "drive", None), Pin(2**64 - 1, 'a "b"\0', "north/2")])
+def test_a_row_keeps_its_pin_apart_from_its_trace(pin, trace):
+    found = unpack_row(*pack_row(1, message(1, pin=pin, trace=trace)))
+    assert (found.pin, found.trace) == (pin, trace)
+
+
+def test_a_pin_is_stored_as_a_header_which_earlier_formats_have_too():
+    header = {PIN_HEADER: '[9,"drive","north"]'}
+    assert pack_row(1, message(1, pin=Pin(9, "drive", "north"))) == pack_row(1, message(1, trace=header))
+
+
+def test_a_header_that_only_looks_like_a_pin_leaves_its_row_readable():
+    found = unpack_row(*pack_row(1, message(1, trace={PIN_HEADER: "["})))
+    assert (found.pin, found.payloads) == (None, [b"x"])
 
 
 def test_damaged_members_of_a_group_are_reported_once_and_the_others_stay(tmp_path):

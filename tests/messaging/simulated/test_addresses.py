@@ -214,6 +214,50 @@ async def test_server_of_an_ephemeral_sender_keeps_the_address(mesh, to):
     assert (sorted(successor.got), other.got) == ([0, 1, 2, 3, 4], [])
 
 
+@unhurried
+async def test_worker_that_drops_its_capability_gets_the_work_that_waits_at_its_sender(mesh):
+    desk = await mesh.node("desk")
+    ledger = await mesh.node("ledger", durable_inbox_limit_bytes=1 << 20)
+    clerk = await Clerk(work_s=1.0).register(ledger, BILLING)
+    sender = await Sender().start(desk)
+    await sender.send(BILLING, range(12), 500_000, durable=True)
+    await ledger.call(setattr, clerk.agent, "capabilities", [])
+    await clerk.expect(mesh, range(12))
+
+
+@unhurried
+async def test_stopped_sender_is_revived_when_its_named_node_is_back(mesh):
+    ledger = await mesh.node("ledger")
+    kiosk = await mesh.node("kiosk")
+    start = machine(mesh, "desk")
+    await start()
+    await Clerk().register(ledger, BILLING)
+    sender = await Sender().start(await start())
+    ledger.host.power_off()
+    await sender.send(ON_LEDGER, range(5), durable=True)
+    await ledger.start()
+    other = await Clerk().register(kiosk, BILLING)
+    await asyncio.sleep(10)
+    await sender.node.stop()
+    await kiosk.call(other.agent.close)
+    await (await Clerk().register(ledger, BILLING)).expect(mesh, range(5))
+
+
+@unhurried
+async def test_former_member_of_a_queue_group_is_not_chosen_by_its_id(mesh):
+    sender, ledger, kiosk, _ = await office(mesh, QUEUE)
+    await ledger.start()
+    other = await Clerk().register(kiosk)
+    await asyncio.sleep(1)
+    await sender.send(QUEUE, range(5), durable=True)
+    await asyncio.sleep(5)
+    stored = sender.node.statistics.durable_stored
+    await asyncio.sleep(5)
+    assert sender.node.statistics.durable_stored == stored, "the events move back and forth"
+    await (await Clerk().register(ledger, QUEUE, agent_id=3)).expect(mesh, range(5))
+    assert other.got == []
+
+
 # -- stored at the receiver --------------------------------------------------------------------------------------------
 
 

@@ -62,6 +62,7 @@ def encode_target(target: Target) -> str:
     return msgspec.json.encode({"name": target.name, "choice": target.choice, "key": target.key}).decode()
 
 
+@lru_cache(maxsize=1024)
 def target_and_pin(to: Capability, agent_id: int, *, is_sealed: bool = False) -> tuple[str, Pin | None]:
     """Return the encoded target or else the pin of a message to a capability, for which ``agent_id`` was chosen.
 
@@ -104,7 +105,6 @@ def is_in_backlog(stored: StoredSpan) -> bool:
     return is_queue(stored.target) and stored.to_agent in (HELD, address_of(stored.target))
 
 
-@lru_cache(maxsize=1024)
 def decode_target(encoded: str) -> Target:
     """The inverse of ``encode_target``. Raises ``msgspec.DecodeError``."""
     kind: type[Any] = GroupQueue if is_queue(encoded) else Capability
@@ -112,6 +112,7 @@ def decode_target(encoded: str) -> Target:
     return target
 
 
+@lru_cache(maxsize=1024)
 def target_of(address: Address) -> Target:
     """What the sender has named. Raises ``msgspec.DecodeError``."""
     if isinstance(address, Pin):

@@ -437,7 +437,7 @@ class Recipients:
         return tuple(
             member
             for member in members
-            if self.reachability(member) is Reachability.PRESENT and self.matcher.matches(member, queue)
+            if self.reachability(member) is Reachability.PRESENT and self.matcher.match(member, queue)
         )
 
     def _lacks_healthy_member(self, key: PatternAndQueue) -> bool:
@@ -457,11 +457,12 @@ class Recipients:
         return not matches(typed.group, received.group)
 
     def is_address_mismatch(self, received: StoredSpan) -> bool:
+        """Whether these messages are for an agent of this node that is not what their sender addressed."""
         try:
-            target = target_of(received.address)
-        except DecodeError:
+            target = target_of(received.target or received.pin or "")
+        except DecodeError:  # A peer can send any string as a target.
             return False
-        return not self.matcher.matches_locally(received.to_agent, target)
+        return not self.matcher.matches_own(received.to_agent, target)
 
     def end_state_of(self, target: Target, topic: str = "") -> GroupState | None:
         """Return DELETED or REPLACED if the target is a durable group that needs no more copies, and otherwise None."""
@@ -495,7 +496,7 @@ class Recipients:
         found: list[int] = []
         with suppress(UnknownAgent):
             capable = self._registry.capable(capability.name)
-            found = [agent_id for agent_id, _, _ in capable if self.matcher.matches(agent_id, capability)]
+            found = [agent_id for agent_id, _, _ in capable if self.matcher.match(agent_id, capability)]
         return [agent_id for agent_id in found if self.reachability(agent_id) is Reachability.PRESENT]
 
     # -- ``AgentLocator``: what the policy allows ----------------------------------------------------------------------

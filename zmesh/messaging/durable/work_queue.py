@@ -403,7 +403,7 @@ class WorkQueue:
 
     def _pinned_agent(self, stored: StoredSpan, pin: Pin) -> int | None:
         """Return the agent of pinned messages, if it may have them now."""
-        if not self._locator.matcher.matches(pin.agent_id, target_of(pin)):
+        if not self._locator.matcher.match(pin.agent_id, target_of(pin)):
             return None
         if stored.origin and not self._locator.may_forward(stored, pin.agent_id):
             return None

@@ -298,7 +298,7 @@ class HeldMessages:
 
     def _matches(self, batch: HeldBatch) -> bool:
         capability = batch.route.capability
-        return capability is None or self._matcher.matches(batch.route.to_agent, capability, batch.chosen)
+        return capability is None or bool(self._matcher.match(batch.route.to_agent, capability, batch.chosen))
 
     def _advance(self, agent_id: int) -> None:
         queue = self.queues[agent_id]

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.model import Capability, has_generated_name, names_of
 from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import overlaps
@@ -21,6 +22,7 @@ from zmesh.security.policy.rules import Act
 
 # This many of an agent's former capabilities are remembered, and as many of its former queue groups.
 MAX_FORMER: Final = 1024
+MAX_MATCHES: Final = 4096  # The cache of matches is emptied at this size.
 
 
 class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
@@ -67,6 +69,7 @@ class AddressMatcher:
         self._registry = registry
         # Each local agent that has dropped something has a record here, with all that it has ever served.
         self._ever_served: dict[int, AgentRecord] = {}
+        self._matches: BoundedCache[tuple[object, ...], AgentInstance] = BoundedCache(MAX_MATCHES)
 
     def own_agent_changed(self, previous: AgentRecord, current: AgentRecord | None) -> None:
         """Remember what an agent of this node has dropped. ``current`` is None if the agent was closed."""
@@ -80,39 +83,42 @@ class AddressMatcher:
                 previous, capabilities=capabilities[:MAX_FORMER], queues=queues[:MAX_FORMER]
             )
 
-    def instance_of(self, agent_id: int) -> AgentInstance | None:
-        """The agent that gets the messages for an id, or None if the registry lists none."""
+    def mesh_changed(self) -> None:
+        """Call this when the mesh, its agents or its policy have changed."""
+        self._matches.clear()
+
+    def match(self, agent_id: int, target: Target, chosen: AgentInstance | None = None) -> AgentInstance | None:
+        """Return the agent that has this id, if it may get messages for ``target``. ``chosen`` has served it before."""
+        # The strategy and the routing key play no part.
+        key = (agent_id, target.name, target.node) if isinstance(target, Capability) else (agent_id, target)
+        if key in self._matches:
+            return self._matches[key]
         is_local = agent_id in self._registry.agents_of(self._node_id)
         node_id = self._node_id if is_local else self._registry.home_of(agent_id)
         if node_id is None:
             return None
-        since_ms = self._registry.agents_of(node_id)[agent_id].since_ms
-        return AgentInstance(node_id, self._registry.incarnation_of(node_id), since_ms)
-
-    def matches(self, agent_id: int, target: Target, chosen: AgentInstance | None = None) -> bool:
-        """Whether an agent may get messages that were sent to ``target``. ``chosen`` is known to have served it."""
-        instance = self.instance_of(agent_id)
-        if instance is None:
-            return False
-        node_id = instance.node_id
+        agent = self._registry.agents_of(node_id)[agent_id]
+        instance = AgentInstance(node_id, self._registry.incarnation_of(node_id), agent.since_ms)
+        is_serving = _serves(agent, target)
         was_chosen = chosen in (instance, AgentInstance(node_id))
-        is_serving = was_chosen or _serves(self._registry.agents_of(node_id)[agent_id], target)
-        return is_serving and self._is_allowed(node_id, agent_id, target)
+        if not (is_serving or was_chosen) or not self._is_allowed(node_id, agent, target):
+            return None
+        if is_serving:
+            self._matches.put(key, instance)
+        return instance
 
-    def matches_locally(self, agent_id: int, target: Target) -> bool:
-        """Like ``matches``, for an agent of this node, whose past is known."""
-        agent = self._registry.agents_of(self._node_id).get(agent_id)
-        if agent is None:
-            return False
-        has_served = _serves(agent, target) or _serves(self._ever_served.get(agent_id, agent), target)
-        return has_served and self._is_allowed(self._node_id, agent_id, target)
+    def matches_own(self, agent_id: int, target: Target) -> bool:
+        """Whether an agent of this node may get messages for ``target``. Only this node knows what it has dropped."""
+        has_served = agent_id in self._ever_served and _serves(self._ever_served[agent_id], target)
+        chosen = AgentInstance(self._node_id) if has_served else None
+        return self.match(agent_id, target, chosen) is not None
 
-    def _is_allowed(self, node_id: str, agent_id: int, target: Target) -> bool:
+    def _is_allowed(self, node_id: str, agent: AgentRecord, target: Target) -> bool:
         if isinstance(target, GroupQueue):
             # A deploy may have changed the group's pattern, and the policy with it.
-            patterns = _patterns_for(self._registry.agents_of(node_id)[agent_id], target) or [target.pattern]
+            patterns = _patterns_for(agent, target) or [target.pattern]
             # ``may`` returns None if it cannot decide yet, which is not a refusal.
-            return any(self._access.may(node_id, Act.SUBSCRIBE, each, agent_id) is not False for each in patterns)
+            return any(self._access.may(node_id, Act.SUBSCRIBE, each, agent.agent_id) is not False for each in patterns)
         name = target.node
         is_named = name is None or name in names_of(node_id) or are_interchangeable(name, node_id)
         return is_named and self._access.may_offer(node_id, target.name)

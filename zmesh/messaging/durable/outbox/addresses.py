@@ -59,7 +59,9 @@ class OutboxAddresses:
 
     def check_all(self) -> None:
         """Repeat the checks that still have spans, and forget the others."""
-        self._last_match = {key: instance for key, instance in self._last_match.items() if self._has_spans(*key)}
+        keys: list[tuple[int, int, Address]] = [*self._workload.spans, *self.pinned]
+        in_use = [(agent_id, address) for agent_id, _, address in keys]
+        self._last_match = {key: self._last_match[key] for key in in_use}
         self._prune_at = 2 * len(self._last_match) + MAX_UNUSED_CHECKS
         self.failed_checks = {}
         for agent_id, address in self._last_match:
@@ -67,12 +69,10 @@ class OutboxAddresses:
 
     def _check(self, agent_id: int, address: Address) -> None:
         matcher = self._locator.matcher
-        instance = matcher.instance_of(agent_id)
-        if instance is None:
-            return
-        if matcher.matches(agent_id, target_of(address), chosen=self._last_match[agent_id, address]):
+        instance = matcher.match(agent_id, target_of(address), chosen=self._last_match[agent_id, address])
+        if instance is not None:
             self._last_match[agent_id, address] = instance
-        else:
+        elif self._locator.home_of(agent_id) is not None:
             self.failed_checks.setdefault(agent_id, set()).add(address)
 
     def _has_spans(self, agent_id: int, address: Address) -> bool:

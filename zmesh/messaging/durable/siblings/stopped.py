@@ -71,7 +71,7 @@ class StoppedSiblings:
         if self._locator.reachability(span.to_agent) is Reachability.PRESENT:
             return True
         if not span.target:
-            return span.pin is not None and self._locator.matcher.matches(span.pin.agent_id, target_of(span.pin))
+            return span.pin is not None and bool(self._locator.matcher.match(span.pin.agent_id, target_of(span.pin)))
         return self._has_worker(span) or self._locator.end_state_of(decode_target(span.target)) is not None
 
     def _can_pass_on(self, node_id: str, span: StoredSpan) -> bool:
