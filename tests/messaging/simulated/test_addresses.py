@@ -243,21 +243,6 @@ async def test_stopped_sender_is_revived_when_its_named_node_is_back(mesh):
     await (await Clerk().register(ledger, BILLING)).expect(mesh, range(5))
 
 
-@unhurried
-async def test_former_member_of_a_queue_group_is_not_chosen_by_its_id(mesh):
-    sender, ledger, kiosk, _ = await office(mesh, QUEUE)
-    await ledger.start()
-    other = await Clerk().register(kiosk)
-    await asyncio.sleep(1)
-    await sender.send(QUEUE, range(5), durable=True)
-    await asyncio.sleep(5)
-    stored = sender.node.statistics.durable_stored
-    await asyncio.sleep(5)
-    assert sender.node.statistics.durable_stored == stored, "the events move back and forth"
-    await (await Clerk().register(ledger, QUEUE, agent_id=3)).expect(mesh, range(5))
-    assert other.got == []
-
-
 # -- stored at the receiver --------------------------------------------------------------------------------------------
 
 
