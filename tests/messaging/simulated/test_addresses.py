@@ -366,6 +366,21 @@ async def test_held_messages_that_nobody_matches_are_reported_as_lost(mesh, opti
     assert other.got == []
 
 
+@pytest.mark.parametrize("durable", [False, True])
+@unhurried
+async def test_send_message_keeps_its_address_too(mesh, durable):
+    sender, ledger, kiosk, _ = await office(mesh, ON_LEDGER, durable=durable)
+    await crash_while_idle(ledger)
+    await sender.node.call(sender.node.network.send_message, zmesh.AgentMessage(1, ON_LEDGER, b"0"), durable=durable)
+    await asyncio.sleep(DOWN_S)
+    await ledger.start()
+    other = await Clerk().register(kiosk, BILLING)
+    await asyncio.sleep(5)
+    await kiosk.call(other.agent.close)
+    await (await Clerk().register(ledger, BILLING)).expect(mesh, [0])
+    assert other.got == []
+
+
 @unhurried
 async def test_held_messages_keep_their_address_through_a_second_restart(mesh):
     sender, ledger, kiosk, _ = await office(mesh, BILLING, durable=False)
