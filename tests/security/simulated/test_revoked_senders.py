@@ -109,7 +109,10 @@ async def stored_at(desk, laptop, count, to=DOOR):
 
 
 @pytest.mark.parametrize("policy", ["", STAFF], ids=["open", "policy"])
-@pytest.mark.parametrize(("to", "count"), [(DOOR, 5), (DOOR, 1), (DOOR, 500), (DOORS, 50), ("commands", 5)])
+@pytest.mark.parametrize(
+    ("to", "count"),
+    [(DOOR, 5), (DOOR, 1), pytest.param(DOOR, 500, marks=pytest.mark.slow), (DOORS, 50), ("commands", 5)],
+)
 @unhurried
 async def test_stored_messages_become_dead_letters_and_can_be_replayed(mesh, to, count, policy):
     hub, desk, laptop = await office(mesh, policy)
@@ -202,6 +205,18 @@ async def test_messages_of_a_machine_that_is_known_to_be_revoked_are_refused_at_
     await revoke(hub)
     await desk.start()
     await letters_of(mesh, desk, 5)
+
+
+@unhurried
+async def test_messages_behind_a_running_handler_are_refused_when_its_agent_closes(mesh):
+    hub, desk, laptop = await office(mesh)
+    door = Door(is_free=False)
+    agent = await door.install(desk)
+    await send(laptop, range(5))
+    await revoke(hub)
+    await desk.call(agent.close)
+    door.is_free = True
+    await letters_of(mesh, desk, 4)
 
 
 @unhurried

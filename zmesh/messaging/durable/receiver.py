@@ -473,6 +473,8 @@ class DurableInbox:
             # The count of a first attempt may wait, and is never written if the message ends meanwhile.
             self._updates.record_attempt(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
+        if dispatched.is_over:
+            self._refuse_revoked_behind(dispatched.stored, span.sequence)
 
     def _refuse_or_retry(self, span: ReceivedSpan, prefix: ReceivedSpan, decision: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
@@ -480,7 +482,9 @@ class DurableInbox:
         if decision is None:
             self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
         else:
+            stored = self.spans.by_row[span.row]
             self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
+            self._refuse_revoked_behind(stored, span.sequence)
 
     # -- messages whose sender has lost its rights while they waited ---------------------------------------------------
 
@@ -512,6 +516,11 @@ class DurableInbox:
         span = dispatched.span
         self._dispatcher.shorten(dispatched, span.first - 1)
         self._runtime.loop.call_soon(partial(self._refuse_or_retry, span, prefix, decision=False))
+
+    def _refuse_revoked_behind(self, delivered: StoredSpan, sequence: SequenceKey) -> None:
+        """Refuse what has waited for the end of a delivery. No other delivery follows if the agent was closed."""
+        if not self._is_leaving and self._policy.revocation_of(delivered) is not None:
+            self._refuse_revoked([sequence])
 
     def _refuse_revoked(self, sequences: Iterable[SequenceKey]) -> None:
         """Refuse the waiting messages of revoked machines in these sequences, even if their agent is absent."""
