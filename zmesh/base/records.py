@@ -154,6 +154,15 @@ class AgentRecord(Struct, array_like=True, frozen=True):
     concurrency: Count = 0
 
 
+class Pin(Struct, array_like=True, frozen=True, gc=False):
+    """The address of durable messages to a capability that only the chosen agent may handle."""
+
+    agent_id: Unsigned
+    capability: Label
+    # The sender has named this node or machine.
+    node: Label | None
+
+
 class Registration(Struct, array_like=True, frozen=True):
     """An agent, with the ``NodeRecord.agents_version`` since which it has had these capabilities."""
 

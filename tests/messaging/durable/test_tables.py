@@ -5,11 +5,11 @@ from contextlib import closing
 
 import pytest
 
+from zmesh.base.records import Pin
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.messaging.durable.storage.members import MemberTable, StoredGroupMember
 from zmesh.messaging.durable.storage.rows import PIN_HEADER, StoredSpan, pack_row, unpack_row
 from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
-from zmesh.messaging.protocol.durable.codec import Pin
 
 
 def message(number, **fields):

@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from zmesh.base.model import Capability
+from zmesh.base.records import Pin
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.control_codec import GroupState
-from zmesh.messaging.protocol.durable.codec import Pin
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.routes.addresses import AddressMatcher, GroupQueue, Target
 from zmesh.messaging.routes.router import KEYED

@@ -21,6 +21,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Capability, has_generated_name
+from zmesh.base.records import Pin
 from zmesh.messaging.durable.expiry import wait_deadline
 from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
@@ -36,7 +37,6 @@ from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
-from zmesh.messaging.protocol.durable.codec import Pin
 from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
 from zmesh.messaging.routes.addresses import GroupQueue
 from zmesh.messaging.runtime import NodeRuntime

@@ -38,6 +38,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from zmesh.base.bounded import BoundedTable
+from zmesh.base.records import Pin
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of, wait_deadline
@@ -61,7 +62,6 @@ from zmesh.messaging.protocol.durable.codec import (
     AssignmentUpdate,
     Bookmark,
     DurableBatchAck,
-    Pin,
     SequencePosition,
     SequenceSpan,
 )

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from zmesh.base.model import MessagePriority
+from zmesh.base.records import Pin
 from zmesh.messaging.durable.locator import Address, AgentLocator, target_of
 from zmesh.messaging.durable.storage.rows import StoredSpan
-from zmesh.messaging.protocol.durable.codec import Pin
 from zmesh.messaging.protocol.durable.effects import SentSpan
 from zmesh.messaging.protocol.durable.work_queue import Reachability, WorkBacklog
 from zmesh.messaging.routes.addresses import AgentInstance

@@ -28,6 +28,7 @@ import msgspec
 
 from zmesh.base.model import MessageState, message_sources
 from zmesh.base.process.timers import earliest
+from zmesh.base.records import Pin
 from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.expiry import expiry_of, start_ttl, update_expires_ms
@@ -46,7 +47,7 @@ from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchAck, DurableOutcome, ForwardedBatch, Pin
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchAck, DurableOutcome, ForwardedBatch
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.sender import RECORD_BYTES
 from zmesh.messaging.protocol.frames import SEALED

@@ -51,10 +51,10 @@ from msgspec import DecodeError, Struct, json, msgpack
 from msgspec.structs import replace
 
 from zmesh.base.model import Encoding
+from zmesh.base.records import Pin
 from zmesh.base.sqlite.journal import Row
 from zmesh.errors import check
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
-from zmesh.messaging.protocol.durable.codec import Pin
 
 NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1

@@ -23,6 +23,7 @@ from zmesh.base.limits import (
     MESSAGE_ID_BYTES,
 )
 from zmesh.base.model import Encoding
+from zmesh.base.records import Pin
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     TraceHeaders,
@@ -73,15 +74,6 @@ class TracedDurableRecord(DurableRecord, frozen=True):
 
 
 MAX_TARGET_CHARS: Final = 4096
-
-
-class Pin(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The address of messages to a capability that only the chosen agent may handle."""
-
-    agent_id: WireAgentId
-    capability: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)]
-    # The sender has named this node or machine.
-    node: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] | None
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
