@@ -225,6 +225,33 @@ async def test_worker_that_drops_its_capability_gets_the_work_that_waits_at_its_
     await clerk.expect(mesh, range(12))
 
 
+@pytest.mark.parametrize("delay_s", [0.01, 2.0])
+@unhurried
+async def test_events_keep_their_order_for_a_member_that_rejoins_a_moment_after_its_return(mesh, delay_s):
+    sender, ledger, _, _ = await office(mesh, QUEUE)
+    ledger.host.power_off()
+    await sender.send(QUEUE, range(5), durable=True)
+    await ledger.start()
+    await asyncio.sleep(10)
+    successor = await Clerk().register(ledger)
+    await asyncio.sleep(delay_s)
+    await ledger.call(successor.agent.join_group, "invoices", queue="clerks")
+    await successor.expect(mesh, range(5))
+
+
+@unhurried
+async def test_agent_that_matches_while_its_messages_are_being_moved_gets_them_once(mesh):
+    sender, ledger, _, _ = await office(mesh, ON_LEDGER)
+    ledger.host.power_off()
+    await sender.send(ON_LEDGER, range(5), durable=True)
+    await ledger.start()
+    successor = await Clerk().register(ledger)
+    sender.node.host.disk.conditions.sync_s = 2.0
+    await asyncio.sleep(4.5)
+    await ledger.call(setattr, successor.agent, "capabilities", ["billing"])
+    await successor.expect(mesh, range(5))
+
+
 @unhurried
 async def test_stopped_sender_is_revived_when_its_named_node_is_back(mesh):
     ledger = await mesh.node("ledger")

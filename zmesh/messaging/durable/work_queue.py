@@ -253,7 +253,7 @@ class WorkQueue:
         self.check_at = now + CHECK_S
         self.report_stale_copies()
         agents_with_work = self._workload.unfinished
-        self._absences.keep_only([*agents_with_work, *self._addresses.failed_checks])
+        self._absences.keep_only(agents_with_work)
         if self._holder_deadlines:
             deadlines = self._holder_deadlines.items()
             self._holder_deadlines = {agent: deadline for agent, deadline in deadlines if agent in agents_with_work}
@@ -314,19 +314,17 @@ class WorkQueue:
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
                     self.revoke(span, [span])
         for (agent_id, _, pin), spans in self._addresses.pinned.items():
-            moves += self._plan_for_pinned(now, agent_id, pin, spans)
+            moves += self._plan_for_pinned(agent_id, pin, spans)
         return self._begin_reassignment(moves)
 
-    def _plan_for_pinned(self, now: float, agent_id: int, pin: Pin, spans: Collection[SentSpan]) -> list[Move]:
+    def _plan_for_pinned(self, agent_id: int, pin: Pin, spans: Collection[SentSpan]) -> list[Move]:
         """Move pinned messages away from a mismatched agent, and back once their agent matches again."""
-        if agent_id == waiting_id(pin):
-            return self._reserve_substitutes(agent_id, pin, spans, is_lost=True)
-        is_lost = self._absences.must_reassign(now, agent_id, self._addresses.reachability(agent_id))
         # ``KeptRecovery`` must first find out which of the kept messages were handled.
         is_kept = next(iter(spans)) in self._assigned
-        if is_kept or not self._addresses.has_failed(agent_id, pin):
+        may_move = agent_id == waiting_id(pin) or self._addresses.is_overdue(agent_id, pin)
+        if is_kept or not may_move:
             return []
-        return self._reserve_substitutes(agent_id, pin, spans, is_lost=is_lost)
+        return self._reserve_substitutes(agent_id, pin, spans, is_lost=True)
 
     def _may_have_missed_reports(self, oldest: SentSpan) -> bool:
         """Whether another node may have finished an agent's work while this node was stopped."""
@@ -369,17 +367,14 @@ class WorkQueue:
         self, agent_id: int, address: Address, spans: Collection[SentSpan], *, is_lost: bool
     ) -> list[Move]:
         """Choose substitutes for the oldest spans of an unreachable agent, and reserve room with them."""
+        is_overdue = self._addresses.is_overdue(agent_id, address)
         moves: list[Move] = []
         for span in self._oldest_not_moving(spans):
             stored = self._spans.stored[span]
             if not (is_lost or self.is_unsent(span)):
                 break
             substitute = self._substitute_for(stored)
-            if (
-                substitute is None
-                and self._addresses.has_failed(agent_id, address)
-                and not self._has_substitute(stored)
-            ):
+            if substitute is None and is_overdue and not self._has_substitute(stored):
                 substitute = waiting_id(address)  # There, the span does not block the agent's other messages.
             if substitute is None or substitute == agent_id:
                 break  # Later messages must not overtake this span.
@@ -387,6 +382,8 @@ class WorkQueue:
             self._workload.reserve(substitute, span.length)
             if self._may_have_crashed_node(span, len(spans)):
                 stored.is_poison_candidate = True
+        if moves and self._addresses.has_failed(agent_id, address):
+            self._addresses.moving_from.add(agent_id)
         return moves
 
     def _substitute_for(self, stored: StoredSpan) -> int | None:
@@ -601,6 +598,9 @@ class WorkQueue:
         for span, new_agent in plan.moves:
             self._moving.pop(span, None)
             self._workload.unreserve(new_agent, span.length)
+        if any(span.to_agent in self._addresses.moving_from for span, _ in plan.moves):
+            self._addresses.moving_from.clear()
+            self._shipper.mesh_changed()
 
     def end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
         """Record that the agent of a span is done with these numbers. Deletes the span if no others are left."""

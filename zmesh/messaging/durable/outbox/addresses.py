@@ -6,6 +6,7 @@ A span's *address* is its ``target`` or its ``pin``. A span that was sent to an 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from zmesh.base.model import MessagePriority
@@ -18,6 +19,8 @@ from zmesh.messaging.routes.addresses import AgentInstance
 
 # The results of this many checks are kept although no span needs them. Each routing key is an address of its own.
 MAX_UNUSED_CHECKS: Final = 1024
+# A new agent joins its queue group a moment after it is registered. Its messages keep their place for this long.
+JOIN_WAIT_S: Final = 3.0
 
 
 class OutboxAddresses:
@@ -27,7 +30,8 @@ class OutboxAddresses:
     spans that it may not have: to another agent, or else to their ``waiting_id``. That lets its other messages pass.
     """
 
-    def __init__(self, locator: AgentLocator, workload: WorkBacklog) -> None:
+    def __init__(self, locator: AgentLocator, workload: WorkBacklog, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._locator = locator
         self._workload = workload
         # Maps (agent, priority, pin) to its spans, as ``WorkBacklog.spans`` does for targets.
@@ -35,8 +39,10 @@ class OutboxAddresses:
         # Maps each checked (agent, address) to the last instance of the agent that has matched.
         self._last_match: dict[tuple[int, Address], AgentInstance | None] = {}
         self._prune_at = MAX_UNUSED_CHECKS
-        # Maps an agent to the addresses that it does not match. Some may have no spans any more.
-        self.failed_checks: dict[int, set[Address]] = {}
+        # Maps an agent to the addresses that it does not match, each with the time since when. Some may have no spans.
+        self.failed_checks: dict[int, dict[Address, float]] = {}
+        # Spans are being moved away from these agents, which stay mismatched meanwhile, or they would get both copies.
+        self.moving_from: set[int] = set()
 
     def add(self, span: SentSpan, stored: StoredSpan, address: Address, *, is_restored: bool) -> None:
         """Check a span that has an address. A work item must be in the workload already."""
@@ -47,7 +53,7 @@ class OutboxAddresses:
         # An agent on the same node may have dropped its capability and still work on its backlog. Only that node knows.
         may_have_backlog = is_restored and stored.node
         self._last_match[span.to_agent, address] = AgentInstance(stored.node) if may_have_backlog else None
-        self._check(span.to_agent, address)
+        self._check(span.to_agent, address, {})
         if len(self._last_match) > self._prune_at:
             self.check_all()
 
@@ -63,17 +69,18 @@ class OutboxAddresses:
         in_use = [(agent_id, address) for agent_id, _, address in keys]
         self._last_match = {key: self._last_match[key] for key in in_use}
         self._prune_at = 2 * len(self._last_match) + MAX_UNUSED_CHECKS
-        self.failed_checks = {}
+        previous = self.failed_checks
+        self.failed_checks = {agent_id: failed for agent_id, failed in previous.items() if agent_id in self.moving_from}
         for agent_id, address in self._last_match:
-            self._check(agent_id, address)
+            self._check(agent_id, address, previous.get(agent_id, {}))
 
-    def _check(self, agent_id: int, address: Address) -> None:
+    def _check(self, agent_id: int, address: Address, failed_since: dict[Address, float]) -> None:
         matcher = self._locator.matcher
         instance = matcher.match(agent_id, target_of(address), chosen=self._last_match[agent_id, address])
         if instance is not None:
             self._last_match[agent_id, address] = instance
         elif self._locator.home_of(agent_id) is not None:
-            self.failed_checks.setdefault(agent_id, set()).add(address)
+            self.failed_checks.setdefault(agent_id, {})[address] = failed_since.get(address, self._clock())
 
     def _has_spans(self, agent_id: int, address: Address) -> bool:
         spans = self.pinned if isinstance(address, Pin) else self._workload.spans
@@ -81,6 +88,11 @@ class OutboxAddresses:
 
     def has_failed(self, agent_id: int, address: Address) -> bool:
         return address in self.failed_checks.get(agent_id, ())
+
+    def is_overdue(self, agent_id: int, address: Address) -> bool:
+        """Whether an agent has not matched an address for ``JOIN_WAIT_S``."""
+        since = self.failed_checks.get(agent_id, {}).get(address)
+        return since is not None and self._clock() >= since + JOIN_WAIT_S
 
     def is_mismatched(self, agent_id: int) -> bool:
         return any(self._has_spans(agent_id, address) for address in self.failed_checks.get(agent_id, ()))

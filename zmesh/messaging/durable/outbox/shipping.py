@@ -116,7 +116,7 @@ class Shipper:
         self._loopback = loopback
         # The workload tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
         self.workload = WorkBacklog()
-        self.addresses = OutboxAddresses(locator, self.workload)
+        self.addresses = OutboxAddresses(locator, self.workload, runtime.clock)
         self.machine = DurableSender(self.workload.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
         # The key is the name of the receiving node.
