@@ -9,6 +9,7 @@ import zmesh
 from tests.messaging.durable.simulated.test_moves import machine
 from tests.messaging.durable.test_takeover import waiting
 from tests.support.directed import directed, ephemeral
+from tests.support.real_meshes import node_of
 
 CLERK = 2
 IDLE_S = 5
@@ -240,15 +241,20 @@ async def test_events_keep_their_order_for_a_member_that_rejoins_a_moment_after_
 
 
 @unhurried
-async def test_agent_that_matches_while_its_messages_are_being_moved_gets_them_once(mesh):
-    sender, ledger, _, _ = await office(mesh, ON_LEDGER)
+async def test_agent_that_matches_while_its_messages_are_being_moved_gets_them_once(mesh, monkeypatch):
+    sender, ledger, _, _ = await office(mesh, BILLING)
     ledger.host.power_off()
-    await sender.send(ON_LEDGER, range(5), durable=True)
+    await sender.send(BILLING, range(5), durable=True)
     await ledger.start()
-    successor = await Clerk().register(ledger)
-    sender.node.host.disk.conditions.sync_s = 2.0
-    await asyncio.sleep(4.5)
-    await ledger.call(setattr, successor.agent, "capabilities", ["billing"])
+    successor = await Clerk().register(sender.node)
+    table = node_of(sender.node.network).durable.outbox.table
+    append = table.append
+
+    def append_and_add_capability(spans, done):
+        append(spans, done)
+        successor.agent.capabilities = ["billing"]
+
+    monkeypatch.setattr(table, "append", append_and_add_capability)
     await successor.expect(mesh, range(5))
 
 
