@@ -9,6 +9,7 @@ import zmesh
 from tests.messaging.durable.simulated.test_moves import machine
 from tests.messaging.durable.test_takeover import waiting
 from tests.support.directed import directed, ephemeral
+from tests.support.real_meshes import node_of
 
 CLERK = 2
 IDLE_S = 5
@@ -223,6 +224,38 @@ async def test_worker_that_drops_its_capability_gets_the_work_that_waits_at_its_
     await sender.send(BILLING, range(12), 500_000, durable=True)
     await ledger.call(setattr, clerk.agent, "capabilities", [])
     await clerk.expect(mesh, range(12))
+
+
+@pytest.mark.parametrize("delay_s", [0.01, 2.0])
+@unhurried
+async def test_events_keep_their_order_for_a_member_that_rejoins_a_moment_after_its_return(mesh, delay_s):
+    sender, ledger, _, _ = await office(mesh, QUEUE)
+    ledger.host.power_off()
+    await sender.send(QUEUE, range(5), durable=True)
+    await ledger.start()
+    await asyncio.sleep(10)
+    successor = await Clerk().register(ledger)
+    await asyncio.sleep(delay_s)
+    await ledger.call(successor.agent.join_group, "invoices", queue="clerks")
+    await successor.expect(mesh, range(5))
+
+
+@unhurried
+async def test_agent_that_matches_while_its_messages_are_being_moved_gets_them_once(mesh, monkeypatch):
+    sender, ledger, _, _ = await office(mesh, BILLING)
+    ledger.host.power_off()
+    await sender.send(BILLING, range(5), durable=True)
+    await ledger.start()
+    successor = await Clerk().register(sender.node)
+    table = node_of(sender.node.network).durable.outbox.table
+    append = table.append
+
+    def append_and_add_capability(spans, done):
+        append(spans, done)
+        successor.agent.capabilities = ["billing"]
+
+    monkeypatch.setattr(table, "append", append_and_add_capability)
+    await successor.expect(mesh, range(5))
 
 
 @unhurried
