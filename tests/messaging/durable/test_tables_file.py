@@ -295,7 +295,7 @@ def test_a_dead_letter_is_kept_with_its_reason_and_can_be_replayed(tmp_path: Pat
         settle(journal)
         assert [(span.row, span.attempts) for span in inbox.load_now()] == [(first.row, {}), (second.row, {})]
     ((letter,),) = listed.values
-    assert (letter.letter, letter.error, letter.failed_ms, letter.message.attempts) == (1, *BOOM)
+    assert (letter.letter, letter.error, letter.failed_ms, letter.message.attempts) == (1, *BOOM[:3])
     assert (letter.message.journal_id, letter.message.number, letter.message.sender_node) == (SENDER, 1, "desk/2")
     assert [[(span.row, span.journal_id) for span in spans] for spans in replayed.values] == [[(first.row, SENDER)], []]
     assert payloads.values == [{first.row: [payload_of(1)]}]

@@ -7,6 +7,7 @@ import pytest
 
 import zmesh
 from tests.support.directed import DirectedNode, directed
+from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
 from zmesh.testing.authority import certify
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -185,6 +186,22 @@ async def test_agent_without_a_handler_reads_only_what_is_still_allowed(mesh, ch
     assert (await desk.call(anext, agent)).payload == b"100"
     await asyncio.sleep(1)
     assert [letter.attempts for letter in await desk.call(desk.network.dead_letters)] == [0] * 5
+
+
+@unhurried
+async def test_limit_of_dead_letters_loses_no_message_of_a_revoked_machine(mesh):
+    count = MAX_DEAD_LETTERS + 100
+    hub, desk, laptop = await office(mesh, durable_attempts=1)
+    await desk.agent(DOOR)
+    await send(laptop, range(count))
+    await revoke(hub)
+    await letters_of(mesh, desk, count)
+
+    await (door := Door()).install(desk, agent_id=DOOR + 1)
+    door.is_broken = True
+    await send(hub, [0], DOOR + 1)
+    *earlier, newest = await desk.call(desk.network.dead_letters)
+    assert (len(earlier), newest.from_node) == (count - 1, "hub")
 
 
 @unhurried

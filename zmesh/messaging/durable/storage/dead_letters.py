@@ -77,10 +77,11 @@ class DeadLetterTable:
         ``row`` is the row number that the message has in the inbox.
 
         A failure with 0 attempts means that the message was refused. If there is no room, such a message is dropped,
-        and 0 is returned. Otherwise an unauthorized sender could fill the disk, or push out other dead letters.
+        and 0 is returned. Otherwise an unauthorized sender could fill the disk, or push out other dead letters. A
+        revoked machine can send no more, and may only have lost its disk, so its messages exceed the limit instead.
         """
         was_refused = not failure.attempts
-        if was_refused:
+        if was_refused and failure.revoked_ms is None:
             has_room = self._reserve_room(connection, len(payload))
             if not has_room:
                 detail = (
@@ -102,8 +103,9 @@ class DeadLetterTable:
         return self._last_letter
 
     def _drop_oldest_beyond_limit(self, connection: sqlite3.Connection) -> None:
+        """Make room for one letter, and no more, because those of a revoked machine may exceed the limit."""
         dropped = connection.execute(
-            "DELETE FROM dead_letters WHERE letter <= "
+            "DELETE FROM dead_letters WHERE letter = (SELECT min(letter) FROM dead_letters) AND letter <= "
             "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
             (self._limit,),
         ).rowcount
