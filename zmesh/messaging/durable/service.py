@@ -48,7 +48,7 @@ from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.letter_copies.keys import key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
-from zmesh.messaging.durable.locator import AgentLocator, encode_target
+from zmesh.messaging.durable.locator import AgentLocator, target_and_pin
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.receiver import NOT_HANDLED, DurableInbox
 from zmesh.messaging.durable.siblings.keys import SiblingKeys
@@ -219,6 +219,7 @@ class DurableMessages:
         self._is_take_scheduled = False
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.journal_lookups.append(self.report_of)
+        runtime.access.on_policy.append(self._policy_changed)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
@@ -437,7 +438,8 @@ class DurableMessages:
             if is_forwarded:
                 self._runtime.tasks.spawn(self._receive_forwarded(link, batch, release))
             else:
-                self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
+                certificate = self._runtime.access.standing.admitted_certificate_of(node_id)
+                self._receive_batch(PendingBatch(node_id, batch, release, credit_window, certificate=certificate))
         return len(batches)
 
     def _receive_own_batch(self, batch: DurableBatch) -> None:
@@ -480,7 +482,7 @@ class DurableMessages:
             self._await_move(arrived)
         else:
             waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
-            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s)
+            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s, arrived.certificate)
 
     def has_room(self, batch: DurableBatch) -> bool:
         """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
@@ -696,6 +698,15 @@ class DurableMessages:
             if self._forwarder is not None:
                 self._forwarder.mesh_changed()
 
+    def _policy_changed(self) -> None:
+        if self.inbox is not None and not self._is_closed:
+            self.inbox.policy_changed()
+
+    def standing_changed(self) -> None:
+        """Refuse the stored messages of machines that are revoked now."""
+        if self.inbox is not None and not self._is_closed:
+            self.inbox.standing_changed()
+
     def _tick(self, now: float) -> float:
         """Handle the timeouts that are due. Returns when to call this again."""
         if self.outbox is None or self.inbox is None or self._is_closed:
@@ -865,7 +876,7 @@ class DurableMessages:
         if agent_id is None:
             where = "" if to.node is None else f" on {to.node!r}"
             raise UnknownAgent(f"no active agent has the capability {to.name!r}{where}")
-        return outbox.resend_dead_letter(letter, agent_id, encode_target(to))
+        return outbox.resend_dead_letter(letter, agent_id, *target_and_pin(to, agent_id))
 
     async def purge(self, letters: Iterable[int] | None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""
@@ -946,6 +957,7 @@ class PendingBatch(NamedTuple):
     release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
     session: object  # The batch arrived over this session.
     held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
+    certificate: bytes = b""  # The node had this certificate when the batch arrived.
 
 
 class PendingBatches:

@@ -45,7 +45,7 @@ from zmesh.messaging.validation import (
     checked_queue,
 )
 from zmesh.registry.initial_sync import InitialSync
-from zmesh.security.policy.rules import Act, subscription_act
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -113,6 +113,7 @@ class Memberships:
         self._members = members
         self._publisher = publisher
         self._announce_agent = announce_agent
+        self._away = away
         self._startup_peers = peers
         self.conflating = ConflatingSubscribers(
             runtime, plane.mailboxes, members, unicast, publisher.conflating_publisher
@@ -182,8 +183,8 @@ class Memberships:
                 f"join_group(overflow=...) has no effect, because the mailbox of agent {agent.agent_id} already drops "
                 "messages: pass overflow= to either register_agent or join_group"
             )
-        act = subscription_act(queue, is_blocking=overflow is Overflow.BLOCK)
-        self._runtime.access.check(act, checked_group(group), agent.agent_id)
+        is_blocking = overflow is Overflow.BLOCK
+        self._runtime.access.check_subscription(checked_group(group), agent.agent_id, queue, is_blocking=is_blocking)
         hint = mqtt_hint(group)
         if hint:
             logger.warning("%s", hint)
@@ -243,14 +244,14 @@ class Memberships:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
     async def _wait_for_replay(self, replay: RetainedReplay) -> None:
-        """Wait until a replay, which fetches a group's retained messages, has ended.
+        """Wait until a replay, which fetches a group's retained messages, has ended, or its publisher is dead.
 
         A replay pauses while the agent has too many unread messages. If the agent has no handler, this method returns
         at such a pause, because the program can read the messages only after joining has returned.
         """
         mailbox = self._mailboxes.get(replay.agent_id)
         has_handler = mailbox is not None and mailbox.has_handler
-        while not replay.done.is_set():
+        while not replay.done.is_set() and replay.node_id not in self._away:
             if replay.is_paused and not has_handler:
                 return
             with suppress(TimeoutError):
