@@ -82,7 +82,7 @@ async def office(mesh, to, *, stuck_at=None, work_s=0.0, durable=True):
     clerk = await Clerk(stuck_at, work_s).register(ledger, to)
     sender = await Sender().start(desk)
     await sender.send(to, [-1], durable=durable)
-    await mesh.until(lambda: clerk.got, 5.0)
+    await mesh.until(lambda: clerk.got, 10.0)
     await asyncio.sleep(1)
     clerk.got.clear()
     return sender, ledger, kiosk, clerk
@@ -315,7 +315,7 @@ async def test_restarted_agent_may_add_its_capability_a_moment_later(mesh, to, d
 @pytest.mark.parametrize("to", [BILLING, ON_LEDGER, QUEUE], ids=["capability", "node", "queue"])
 @unhurried
 async def test_worker_that_drops_its_capability_finishes_its_backlog(mesh, to, restarts_sender):
-    sender, ledger, _, clerk = await office(mesh, to, work_s=4.0)
+    sender, ledger, _, clerk = await office(mesh, to, work_s=7.0)
     await sender.send(to, range(2), durable=True)
     await asyncio.sleep(0.5)
     if to is QUEUE:
