@@ -17,6 +17,11 @@ the default settings, unless ``ZMESH_*`` variables override them.
 - ``outbox/N`` and ``inbox/N``: a stopped node has N durable messages of 1 KiB. ``peak_mb`` is the peak memory of a
   program that runs beside it, and ``drained_peak_mb`` the peak after that program has handled the messages.
 
+``--agents 10000`` instead measures the CPU time per agent, of both nodes together, to register that many agents with
+fixed ids and to handle a first durable message for each. It also measures a tenth and a hundredth of them, and
+``--against`` applies here too. The messages come from the agents' ``own`` node, from ``another`` one of their machine,
+or are ``moved`` from a stopped node's inbox.
+
 ``--programs 1000`` instead runs that many short programs, four at a time, and counts the node directories afterwards.
 """
 
@@ -51,6 +56,33 @@ async def main():
         print(answer.payload.decode(), "from", answer.sender_node)
 
 zmesh.run(main())
+"""
+FIRST_MESSAGES = """
+import asyncio, sys, time, zmesh
+
+async def send_to_each(sender, agent_ids):
+    receipts = await asyncio.gather(*(sender.send(each, b"", durable=True) for each in agent_ids))
+    await asyncio.gather(*(receipt.delivered() for receipt in receipts))
+
+async def main(case, agent_ids):
+    async with zmesh.AgentNetwork() as network, zmesh.AgentNetwork() as other:
+        for each in network, other:
+            await each.dead_letters()  # This creates the journal.
+        if case == "moved":
+            agents = [await other.register_agent(each) for each in agent_ids]
+            await send_to_each(agents[0], agent_ids)
+        if case != "another":
+            await other.leave_network()
+        handled = asyncio.Queue()
+        began = time.process_time()
+        agents = [await network.register_agent(each, handler=handled.put_nowait) for each in agent_ids]
+        if case != "moved":
+            await send_to_each(agents[0] if case == "own" else await other.register_agent(1), agent_ids)
+        for _ in agent_ids:
+            await handled.get()
+        print(1e6 * (time.process_time() - began) / len(agent_ids))
+
+zmesh.run(main(sys.argv[1], range(2, 2 + int(sys.argv[2]))))
 """
 CONNECT = """
 import zmesh
@@ -192,6 +224,19 @@ def _checkouts(against: Path | None) -> dict[str, Path]:
     return {"": HERE} | ({", against": against} if against else {})
 
 
+def _measure_first_messages(against: Path | None, runs: int, agents: int) -> dict[str, list[Measured]]:
+    def measure(path: Path, case: str, count: int) -> Measured:
+        with ExitStack() as stack:
+            return {"cpu_us_per_agent": _run_program(_python_of(path, stack), FIRST_MESSAGES, case, count)}
+
+    return {
+        f"{case}/{count}{label}": [measure(path, case, count) for _ in range(runs)]
+        for label, path in _checkouts(against).items()
+        for case in ("own", "another", "moved")
+        for count in (agents // 100, agents // 10, agents)
+    }
+
+
 def _measure_starts(stack: ExitStack, against: Path | None, runs: int) -> dict[str, list[Measured]]:
     # No other node may run yet, because it would offer to pair with the measured one.
     checkouts = _checkouts(against)
@@ -279,6 +324,7 @@ def main(argv: list[str]) -> int:
         metavar="MESSAGES",
         help="measure starts beside stopped nodes, with this backlog and a tenth of it (default: 50000)",
     )
+    mode.add_argument("--agents", type=runner.at_least(100), help="measure the first durable message to so many agents")
     mode.add_argument("--programs", type=runner.at_least(2), help="count the directories that so many programs leave")
     runner.add_json_option(parser)
     options = parser.parse_args(argv)
@@ -287,6 +333,8 @@ def main(argv: list[str]) -> int:
     with ExitStack() as stack:
         if options.programs:
             results = {f"{options.programs} programs": [_count_directories(stack, options.programs)]}
+        elif options.agents:
+            results = _measure_first_messages(options.against, options.runs, options.agents)
         elif options.stopped:
             results = _measure_recovery(stack, options.against, options.runs, options.stopped)
         else:

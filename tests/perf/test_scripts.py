@@ -449,8 +449,9 @@ def test_idle_measures_a_node_with_workers(tmp_path: Path) -> None:
         (["--runs", 1], {"node", "hello", "connect"}),
         (["--runs", 1, "--stopped", 20], {"settled", "stranded", "recovered", "outbox/2", "inbox/20"}),
         (["--programs", 10], {"10 programs"}),
+        (["--runs", 1, "--agents", 100], {"own/1", "another/10", "moved/100"}),
     ],
-    ids=["starts", "stopped", "programs"],
+    ids=["starts", "stopped", "programs", "agents"],
 )
 def test_start_measures_its_cases(arguments: list[object], cases: set[str], tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("ZMESH_LISTEN", "tcp://127.0.0.1:0")

@@ -43,7 +43,7 @@ def test_summary_has_the_ends_of_each_sequence_whatever_the_backlog(tmp_path: Pa
     assert [(each.to_agent, each.last) for each in summary.outbox] == [(2, 1), (2, count), (3, 1), (3, count)]
     assert {each.target for each in summary.outbox} == {"work"}
     assert [(each.to_agent, each.from_node) for each in summary.inbox] == [(4, "lamp")]
-    assert list(summary.received.values()) == [(9, [(7, 0)])]
+    assert [end for ends in summary.received.values() for end in ends.values()] == [(9, [(7, 0)])]
     assert peak_bytes < 200_000
 
 

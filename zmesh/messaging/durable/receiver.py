@@ -160,8 +160,8 @@ class DurableInbox:
         self.held_bytes = 0  # The messages that are being stored, or have not ended, have this size.
         self.store_error = ""  # If the last messages could not be stored, this says why.
         self.moved = MovedMessages()
-        # The journal has yet to commit these batches. The key is a batch's callback.
-        self._uncommitted_batches: dict[object, list[StoredSpan]] = {}
+        # The journal has yet to commit these batches. Each one's callback maps to the agents of its new messages.
+        self._uncommitted_batches: dict[object, set[int]] = {}
         # A message has ended on its last attempt, and its deletion may not have been submitted yet. After a crash, the
         # next process would find it with all attempts used, and make it a dead letter.
         self._has_ended_at_last_attempt = False
@@ -238,7 +238,7 @@ class DurableInbox:
             else:
                 self._commit_failed(new_spans, size, error)
 
-        self._uncommitted_batches[done] = new_spans
+        self._uncommitted_batches[done] = {stored.to_agent for stored in new_spans}
         if not new_spans:
             done(None, None)
             return
@@ -249,9 +249,7 @@ class DurableInbox:
 
     def is_storing_for(self, agent_id: int) -> bool:
         """Whether messages for an agent have arrived, and wait for their commit."""
-        return any(
-            stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
-        )
+        return any(agent_id in agents for agents in self._uncommitted_batches.values())
 
     async def wait_until_stored(self, agent_id: int) -> None:
         """Wait until the messages that have arrived for an agent are committed. Raises ``JournalError``."""

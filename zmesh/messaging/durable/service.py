@@ -207,6 +207,7 @@ class DurableMessages:
         self._moves: InboxMoves | None = None
         self._awaiting_moves: dict[bytes, list[PendingBatch]] = {}  # The key is the id of the sender's journal.
         self._awaiting_bytes = 0
+        self._move_deadlines: dict[bytes, float] = {}  # The TTLs of each journal's batches end their wait by then.
 
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
@@ -290,7 +291,7 @@ class DurableMessages:
         )
         self._periodic_checks = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
-            WaitingMessages(self._runtime, inbox, outbox),
+            WaitingMessages(self._runtime, self.locator, inbox, outbox),
             self._expiries,
         )
         self._runtime.timers.add(self._tick)
@@ -388,9 +389,10 @@ class DurableMessages:
             arrived = arrived._replace(release=lambda: None)
         waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
         waiting.append(arrived)
-        if self._moves is not None:
-            spans = arrived.batch.spans or arrived.batch.messages
-            deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
+        spans = arrived.batch.spans or arrived.batch.messages
+        deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
+        if self._moves is not None and deadline < self._move_deadlines.get(arrived.batch.journal_id, inf):
+            self._move_deadlines[arrived.batch.journal_id] = deadline
             # A sender's batches all wait for the moves of the first one's agents.
             first = waiting[0].batch
             for span in first.spans or first.messages:
@@ -400,6 +402,7 @@ class DurableMessages:
         for batches in self._awaiting_moves.values():
             self._pending.put_back(batches)
         self._awaiting_moves = {}
+        self._move_deadlines = {}
         self._awaiting_bytes = 0
         self._take_pending()
         if self._pending:
@@ -468,15 +471,14 @@ class DurableMessages:
         """Store a batch, unless one of its agents must first get its earlier messages from a sibling."""
         batch = arrived.batch
         refused: list[int] | None = []
-        if batch.journal_id in self._awaiting_moves:
-            refused = None
-        elif self._moves is not None:
+        # This also starts the moves for a batch that waits behind another one, so that they run at the same time.
+        if self._moves is not None:
             for span in batch.spans or batch.messages:
                 if span.to_agent not in self._moves.complete:
                     agents = dict.fromkeys(each.to_agent for each in batch.spans or batch.messages)
                     refused = self._moves.refused_among(agents)
                     break
-        if refused is None:
+        if refused is None or batch.journal_id in self._awaiting_moves:
             self._await_move(arrived)
         else:
             waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since

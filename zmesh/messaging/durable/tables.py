@@ -19,6 +19,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from itertools import islice
 from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
@@ -306,6 +307,9 @@ class InboxTable(SpanTable):
         self._letters = DeadLetterTable(journal, max_dead_letters)
         journal.run(self._letters.begin)
         self.last_numbers = LastNumbers[tuple[bytes, int, int]](self._sequences, _INBOX_KEY)
+        # ``sequences_of`` builds this index of the first ``_indexed_count`` keys, because few nodes need it.
+        self._keys_by_agent: dict[int, list[bytes]] = {}
+        self._indexed_count = 0
 
     def load_now(self) -> list[StoredSpan]:
         """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
@@ -374,7 +378,14 @@ class InboxTable(SpanTable):
     # -- sequences that move between the journals of a machine ---------------------------------------------------------
 
     def sequences_of(self, agent_id: int) -> list[tuple[bytes, int, int]]:
-        return [(journal, agent, priority) for journal, agent, priority in self.last_numbers if agent == agent_id]
+        # No sequence is ever forgotten, so the new keys are the last ones.
+        keys = self._sequences.states
+        new_keys = list(islice(reversed(keys), len(keys) - self._indexed_count))
+        self._indexed_count = len(keys)
+        for key in reversed(new_keys):
+            _, to_agent, _ = inbox_sequence(key)
+            self._keys_by_agent.setdefault(to_agent, []).append(key)
+        return list(map(inbox_sequence, self._keys_by_agent.get(agent_id, ())))
 
     def adopt(
         self,

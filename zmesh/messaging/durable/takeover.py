@@ -285,9 +285,11 @@ class WaitingMessages:
     Each such agent is a *problem* in ``zmesh doctor`` while the wait lasts. A problem's *source* identifies it.
     """
 
-    def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
         self._access = runtime.access
+        self._node_id = runtime.node_id
+        self._locator = locator
         self._has_generated_name = has_generated_name(runtime.node_id)
         self._inbox = inbox
         self._outbox = outbox
@@ -306,7 +308,10 @@ class WaitingMessages:
         if now < self._check_at:
             return self._check_at
         self._check_at = now + WAITING_CHECK_S
-        absent_in_inbox = self._inbox.machine.unserved()
+        # If an agent's messages are moving to its new node, that node reports a move that is stuck.
+        absent_in_inbox = dict.fromkeys(
+            agent for agent in self._inbox.machine.unserved() if not self._locator.inbox_successor(self._node_id, agent)
+        )
         # ``HELD`` is no agent, but the address of spare copies of events, for queue groups that are not known yet.
         absent_in_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
         self._absent_since = {
@@ -364,10 +369,11 @@ class WaitingMessages:
     def _report_absent(self, waiting: dict[int, WaitingSample], absent_in_inbox: Container[int]) -> None:
         """End the problems that are solved, and begin or update the others."""
         sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
+        open_sources = dict.fromkeys(sources.values())
         for source in self._open_sources:
-            if source not in sources.values():
+            if source not in open_sources:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
-        self._open_sources = list(sources.values())
+        self._open_sources = list(open_sources)
         for agent, (spans, count) in waiting.items():
             reason = _explain(agent, spans, count) + self._where_to_start(spans, is_in_inbox=agent in absent_in_inbox)
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)

@@ -22,7 +22,9 @@ from zmesh.node.revival.machine_home import MachineHome, Revival
 logger = logging.getLogger("zmesh.node")
 
 POLL_S: Final = 0.05
+# The journal is summarized at this interval. A large summary extends the pause, because it delays the commits.
 SUMMARY_S: Final = 0.2
+SUMMARY_PER_ENTRY_S: Final = 0.001
 # The shutdown gets this long, because a program may be waiting to start or to end. What remains stays in the files.
 LEAVE_S: Final = 2.0
 # These incidents concern the node's data. The reviving node sees all other kinds for itself.
@@ -91,9 +93,11 @@ async def _meet_peers(node: Node, responsive_peers: tuple[str, ...]) -> None:
 async def _watch_journal(node: Node, revival: Revival) -> None:
     while True:
         _check_files(node)
+        entries = 0
         if revival.has_journal:
             revival.summary = await node.durable.summary()
-        await asyncio.sleep(SUMMARY_S)
+            entries = len(revival.summary.outbox) + len(revival.summary.received)
+        await asyncio.sleep(max(SUMMARY_S, entries * SUMMARY_PER_ENTRY_S))
 
 
 def _check_files(node: Node) -> None:

@@ -16,8 +16,10 @@ Nothing is handled until only one journal has it, so an interrupted move simply 
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -29,7 +31,7 @@ from zmesh.messaging.durable.batches import stored_span
 from zmesh.messaging.durable.expiry import ttl_ms_of, wait_deadline
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.siblings.index import InboxIndex, end_of
+from zmesh.messaging.durable.siblings.index import InboxIndex, SiblingFile, end_of, may_know
 from zmesh.messaging.durable.siblings.stopped import MachineJournals
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.spans import READ_AHEAD, read_payloads
@@ -51,6 +53,10 @@ from zmesh.messaging.runtime import NodeRuntime
 # During a move, unanswered requests are repeated at this interval.
 POLL_S: Final = 0.1
 OFFER_S: Final = 1.0
+# Work that concerns all moves, or all agents of the index, pauses for this long per agent. That limits its CPU share.
+PAUSE_PER_AGENT_S: Final = 0.0002
+# At most this many fetches ask at a time. With more, each would be so slow that it could time out.
+MAX_ASKING: Final = 128
 # A move is given up after this long without progress, so that a suspended program cannot block another one.
 MOVE_TIMEOUT_S: Final = 15.0
 # The report of a fetch that was given up ends with one of these.
@@ -70,6 +76,7 @@ class Fetch:
         # These siblings have sent pages. They keep their copies until their final answer.
         self.handing_over: dict[str, None] = {}
         self.ttl_deadline = inf
+        self.gives_up_at = inf  # Progress postpones this time.
         self._lasts_until = lasts_until  # No TTL ends the fetch before this time.
 
     @property
@@ -85,6 +92,9 @@ class InboxMoves:
 
     Each agent has at most one move at a time, in one direction, and gets no durable message meanwhile. Otherwise two
     nodes could each delete their copies because the other has them.
+
+    Most agents have no sequence elsewhere. One *survey* of the siblings' files shows that for all agents that have
+    registered so far, and only the others need a fetch.
     """
 
     def __init__(
@@ -97,7 +107,7 @@ class InboxMoves:
         ready_agents: Container[int],
         on_moved: Callable[[], None],
     ) -> None:
-        """Without a ``machine``, this node only gives messages away. ``on_moved`` is called after each move."""
+        """Without a ``machine``, this node only gives messages away. ``on_moved`` is called soon after a move."""
         self._runtime = runtime
         self._locator = locator
         self._inbox = inbox
@@ -110,7 +120,14 @@ class InboxMoves:
         self._moves: dict[int, asyncio.Task[None]] = {}
         self._received: dict[int, Received] = {}
         self._fetches: dict[int, Fetch] = {}
-        self._offering: asyncio.Task[None] | None = None
+        # These fetches only read the siblings' files, until it is their turn to ask.
+        self._queued: OrderedDict[int, None] = OrderedDict()
+        self._progress_at = -inf
+        # These ready agents wait for the next survey, and for the current one.
+        self._unsurveyed: dict[int, None] = {}
+        self._surveyed: dict[int, None] = {}
+        # The latest task of each kind of work that concerns many agents.
+        self._background: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
         # No sibling has anything for these agents of this node.
         self.complete: set[int] = set()
@@ -123,17 +140,22 @@ class InboxMoves:
 
     def close(self) -> None:
         self._is_closed = True
-        for task in (*self._moves.values(), self._offering):
-            if task is not None:
-                task.cancel()
+        for task in (*self._moves.values(), *self._background.values()):
+            task.cancel()
 
     def serve(self, agent_id: int) -> None:
         """Start or stop delivering to an agent that has become ready, or is not ready any more."""
-        self.complete.discard(agent_id)
+        self._mark_incomplete(agent_id)
         self.may_store_once.pop(agent_id, None)
         is_ready = agent_id in self._ready_agents
-        if is_ready and self._inbox.machine.has_messages(agent_id):
-            self._start_fetch(agent_id)
+        if self._index is not None and agent_id not in self._moves:
+            if not is_ready:
+                if self._index.is_claimed(agent_id) and not self._inbox.table.sequences_of(agent_id):
+                    self._release(agent_id, self._index)
+            elif self._inbox.machine.has_messages(agent_id):
+                self._start_fetch(agent_id)
+            elif not self._locator.has_random_id(agent_id):
+                self._unsurveyed[agent_id] = None
         self._inbox.serve(agent_id, is_present=is_ready and agent_id not in self._moves)
 
     def refused_among(self, agent_ids: Iterable[int]) -> list[int] | None:
@@ -144,7 +166,10 @@ class InboxMoves:
             if self._new_home(agent_id) or self.may_store_once.get(agent_id) is False:
                 refused.append(agent_id)
                 continue
-            if agent_id not in self.complete and agent_id not in self.may_store_once:
+            if self._index is not None and (agent_id in self._unsurveyed or agent_id in self._surveyed):
+                self._ensure_running("survey", partial(self._survey, self._index))
+                must_wait = True
+            elif agent_id not in self.complete and agent_id not in self.may_store_once:
                 self._start_fetch(agent_id)
             must_wait = must_wait or agent_id in self._moves
         return None if must_wait else refused
@@ -175,11 +200,24 @@ class InboxMoves:
     def _new_home(self, agent_id: int) -> str | None:
         return self._locator.inbox_successor(self._runtime.node_id, agent_id)
 
+    def _mark_incomplete(self, agent_id: int) -> None:
+        self.complete.discard(agent_id)
+        self._unsurveyed.pop(agent_id, None)
+        self._surveyed.pop(agent_id, None)
+
+    def _ensure_running(self, kind: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if not self._is_closed and (kind not in self._background or self._background[kind].done()):
+            self._background[kind] = self._runtime.tasks.spawn(work())
+
     def _start(self, agent_id: int, move: Coroutine[Any, Any, None], *, is_fetch: bool) -> None:
         def finish(task: asyncio.Task[None]) -> None:
             del self._moves[agent_id]
             del self._received[agent_id]
             self._fetches.pop(agent_id, None)
+            self._queued.pop(agent_id, None)
+            if self._queued and len(self._fetches) - len(self._queued) < MAX_ASKING:
+                next_agent, _ = self._queued.popitem(last=False)
+                self._received[next_agent].put_nowait(None)
             if task.cancelled() or self._is_closed:
                 return
             if task.exception() is not None:
@@ -188,22 +226,44 @@ class InboxMoves:
                 self._inbox.serve(agent_id, is_present=agent_id in self._ready_agents)
             else:
                 self.serve(agent_id)
-            self._on_moved()
-            self.offer_soon()
+            if self._moves:
+                self._ensure_running("report", self._report_moves)
+            else:
+                self._on_moved()
+            if agent_id not in self._ready_agents and self._inbox.machine.has_messages(agent_id):
+                self.offer_soon()
 
-        self.complete.discard(agent_id)
+        self._mark_incomplete(agent_id)
         self._inbox.serve(agent_id, is_present=False)
         self._received[agent_id] = asyncio.Queue()
         self._moves[agent_id] = self._runtime.tasks.spawn(move)
         self._moves[agent_id].add_done_callback(finish)
 
+    async def _report_moves(self) -> None:
+        await asyncio.sleep(len(self._moves) * PAUSE_PER_AGENT_S)
+        self._on_moved()
+
     # -- on the agent's node -------------------------------------------------------------------------------------------
+
+    async def _survey(self, index: InboxIndex) -> None:
+        self._surveyed = self._unsurveyed
+        self._unsurveyed = {}
+        try:
+            await index.claim(self._surveyed)
+            files = (await index.siblings.read()).values()
+            self.complete.update(each for each in self._surveyed if not any(may_know(file, each) for file in files))
+        finally:
+            self._surveyed = {}
+            if not self._is_closed:
+                self._runtime.loop.call_soon(self._on_moved)
 
     def _start_fetch(self, agent_id: int, min_wait_s: float = 0.0) -> None:
         if agent_id in self._moves:
             return
         if self._machine is not None and self._index is not None and not self._locator.has_random_id(agent_id):
             request = InboxMove(MoveStep.FETCH, agent_id, next(self._ids))
+            if len(self._fetches) - len(self._queued) >= MAX_ASKING:
+                self._queued[agent_id] = None
             fetch = self._fetches[agent_id] = Fetch(request, self._runtime.clock() + min_wait_s)
             self._start(agent_id, self._fetch(fetch, self._machine, self._index), is_fetch=True)
         elif self._is_here(agent_id):
@@ -215,22 +275,25 @@ class InboxMoves:
         agent_id = request.to_agent
         await self._limit_by_stored_messages(agent_id)
         timeout_s = self._runtime.with_min_wait(MOVE_TIMEOUT_S)
-        deadline = self._runtime.clock() + timeout_s
-        while missing := {name: each for name, each in (await machine.journals()).items() if name not in answers}:
+        fetch.gives_up_at = self._runtime.clock() + timeout_s
+        while missing := {name: each for name, each in (await index.siblings.read()).items() if name not in answers}:
             if not self._is_here(agent_id):
                 # The siblings answer only the agent's node, so this node could not recognize duplicates.
                 self.may_store_once[agent_id] = False
                 return
-            if self._runtime.clock() >= deadline:
+            if self._runtime.clock() >= fetch.gives_up_at:
                 self._report_timeout(agent_id, missing, STUCK)
                 break
-            await index.claim(agent_id)
+            await index.claim([agent_id])
             try:
-                for name, summary in missing.items():
-                    if await self._ask(name, summary, request, machine):
+                for name, file in missing.items():
+                    if await self._ask(name, file, request, machine):
                         answers[name] = MoveStep.DONE
-                if await self._store_answers(fetch, missing):
-                    deadline = self._runtime.clock() + timeout_s
+                if agent_id in self._queued and not answers.keys() >= missing.keys():
+                    await self._wait_for_turn(fetch, timeout_s)
+                elif await self._store_answers(fetch, missing):
+                    self._progress_at = self._runtime.clock()
+                    fetch.gives_up_at = self._progress_at + timeout_s
             except JournalError as error:
                 reason = f"cannot store the durable messages that agent {agent_id} has on another node: {error}"
                 self._runtime.incidents.report(IncidentKind.JOURNAL_FAILED, source="moved messages", reason=reason)
@@ -238,11 +301,17 @@ class InboxMoves:
             if self._runtime.clock() >= fetch.ends_at:
                 self._report_timeout(agent_id, (name for name in missing if name not in answers), SHORT_TTL)
                 break
-        await index.claim(agent_id)
+        await index.claim([agent_id])
         if self._is_here(agent_id) and MoveStep.IN_USE not in answers.values():
             self.complete.add(agent_id)
         else:
             self.may_store_once[agent_id] = True
+
+    async def _wait_for_turn(self, fetch: Fetch, timeout_s: float) -> None:
+        """Wait for one event of a queued fetch. It does not time out while the fetches before it make progress."""
+        left_s = min(fetch.gives_up_at, fetch.ends_at) - self._runtime.clock()
+        await _next_within(self._received[fetch.request.to_agent], left_s)
+        fetch.gives_up_at = max(fetch.gives_up_at, self._progress_at + timeout_s)
 
     async def _limit_by_stored_messages(self, agent_id: int) -> None:
         """Take the TTLs in this node's inbox into account, because a fetch also holds back those messages."""
@@ -250,22 +319,19 @@ class InboxMoves:
             await self._inbox.wait_until_stored(agent_id)
         machine = self._inbox.machine
         if machine.has_messages(agent_id):
-            sequences = (key for key in machine.sequences if key.to_agent == agent_id)
+            sequences = map(SequenceKey._make, self._inbox.table.sequences_of(agent_id))
             expiries = (span.expires_at for key in sequences for span in machine.waiting_spans(key))
             self.limit_fetch(agent_id, wait_deadline(self._runtime.clock(), expiries))
 
-    async def _ask(
-        self, name: str, summary: JournalSummary | None, request: InboxMove, machine: MachineJournals
-    ) -> bool:
+    async def _ask(self, name: str, file: SiblingFile, request: InboxMove, machine: MachineJournals) -> bool:
         """Ask a sibling for an agent's sequences. Returns True if there is no answer to wait for."""
-        if summary is not None:
-            if any(span.to_agent == request.to_agent for span in summary.inbox):
+        if isinstance(file, JournalSummary):
+            if request.to_agent in file.agents_with_messages:
                 machine.check_soon()
                 return False
-            await self._inbox.adopt(request.to_agent, [], summary.ends_of(request.to_agent))
+            await self._inbox.adopt(request.to_agent, [], file.ends_of(request.to_agent))
             return True
-        indexed = await machine.inbox_index_of(name)
-        ends = None if indexed is None else indexed.get(request.to_agent, [])
+        ends = None if file is None else file.get(request.to_agent, [])
         if ends is not None:
             await self._store(InboxMove(MoveStep.DONE, request.to_agent, sequences=ends))
             return True
@@ -273,7 +339,8 @@ class InboxMoves:
             return False  # The sibling is starting or stopping.
         if not self._locator.shares_inboxes(self._runtime.node_id, name):
             return True  # An earlier version keeps its messages for as long as it runs.
-        self._acks.send_move(name, request)
+        if request.to_agent not in self._queued:
+            self._acks.send_move(name, request)
         return False
 
     async def _store_answers(self, fetch: Fetch, asked: Iterable[str]) -> bool:
@@ -323,8 +390,8 @@ class InboxMoves:
 
     def offer_soon(self) -> None:
         """Call this when agents may have moved, or when absent agents have got messages."""
-        if (self._offering is None or self._offering.done()) and self._moved_agents():
-            self._offering = self._runtime.tasks.spawn(self._offer())
+        if self._inbox.machine.sequences:
+            self._ensure_running("offer", self._offer)
 
     def _moved_agents(self) -> dict[int, str]:
         """Map each agent that has left messages here to its new node."""
@@ -337,9 +404,14 @@ class InboxMoves:
         return {agent_id: node_id for agent_id, node_id in homes.items() if node_id is not None}
 
     async def _offer(self) -> None:
+        await asyncio.sleep(len(self._inbox.machine.sequences) * PAUSE_PER_AGENT_S)
+        offered: dict[int, None] = {}  # The oldest offer comes first.
         while moved := self._moved_agents():
+            # Only some offers are repeated each time, because many repeats would slow the moves down.
+            offered = dict.fromkeys([agent_id for agent_id in offered if agent_id in moved][MAX_ASKING:])
             for agent_id, node_id in moved.items():
-                if agent_id not in self._moves and not self._inbox.machine.is_delivering(agent_id):
+                if not (agent_id in offered or agent_id in self._moves or self._inbox.machine.is_delivering(agent_id)):
+                    offered[agent_id] = None
                     self._acks.send_move(node_id, InboxMove(MoveStep.OFFER, agent_id))
             await asyncio.sleep(OFFER_S)
 
@@ -370,7 +442,17 @@ class InboxMoves:
                     ends = []
             self._acks.send_move(node_id, InboxMove(MoveStep.DONE, agent_id, request.request_id, sequences=ends))
             if self._index is not None:
-                await self._index.release(agent_id)
+                self._release(agent_id, self._index)
+
+    def _release(self, agent_id: int, index: InboxIndex) -> None:
+        index.release(agent_id)
+        self._ensure_running("save", partial(self._save_releases, index))
+
+    async def _save_releases(self, index: InboxIndex) -> None:
+        # An outdated claim only causes a needless question, so many releases can share a write.
+        while index.is_changed:
+            await asyncio.sleep(POLL_S + len(index) * PAUSE_PER_AGENT_S)
+            await index.save()
 
     async def _send_page(self, node_id: str, request: InboxMove, sequences: list[MovedSequence]) -> None:
         """Return when the agent's node has committed a page. Raises ``TimeoutError``, also if the agent has left."""

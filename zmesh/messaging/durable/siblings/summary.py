@@ -25,18 +25,19 @@ class JournalSummary(NamedTuple):
     # These are the oldest and the newest span of each sequence with waiting messages, without payloads.
     outbox: list[StoredSpan]
     inbox: list[StoredSpan]
-    # This says how far each sequence of the inbox has been received, even if none of its messages waits.
-    received: dict[bytes, SequenceEnd]
+    # This says for each agent how far its sequences have been received, even if none of their messages waits.
+    received: dict[int, dict[SequenceKey, SequenceEnd]]
     # The encoded records of the durable queue groups.
     groups: tuple[bytes, ...] = ()
+    # The agents that have messages in the inbox.
+    agents_with_messages: frozenset[int] = frozenset()
 
     @property
     def has_messages(self) -> bool:
         return bool(self.outbox or self.inbox)
 
     def ends_of(self, agent_id: int) -> dict[SequenceKey, SequenceEnd]:
-        ends = ((SequenceKey(*inbox_sequence(key)), end) for key, end in self.received.items())
-        return {sequence: end for sequence, end in ends if sequence.to_agent == agent_id}
+        return self.received.get(agent_id, {})
 
     def bookmark_of(self, node_id: str, sequence: SequenceKey) -> Bookmark:
         """How far the journal's node has handled a sequence."""
@@ -79,7 +80,11 @@ def summarize(connection: sqlite3.Connection) -> JournalSummary:
         sequence = sequences.get(span.row >> NUMBER_BITS)
         if sequence is not None:
             span.journal_id, _, _ = inbox_sequence(sequence.key)
-    return JournalSummary(outbox, inbox, read_sequence_ends(connection, "inbox"), read_groups(connection))
+    received: dict[int, dict[SequenceKey, SequenceEnd]] = {}
+    for packed, end in read_sequence_ends(connection, "inbox").items():
+        key = SequenceKey(*inbox_sequence(packed))
+        received.setdefault(key.to_agent, {})[key] = end
+    return JournalSummary(outbox, inbox, received, read_groups(connection), frozenset(span.to_agent for span in inbox))
 
 
 def _outer_spans(connection: sqlite3.Connection, table: str) -> Iterator[StoredSpan]:
