@@ -207,7 +207,6 @@ class DurableMessages:
         self._moves: InboxMoves | None = None
         self._awaiting_moves: dict[bytes, list[PendingBatch]] = {}  # The key is the id of the sender's journal.
         self._awaiting_bytes = 0
-        self._move_deadlines: dict[bytes, float] = {}  # The TTLs of each journal's batches end their wait by then.
 
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
@@ -387,22 +386,25 @@ class DurableMessages:
         if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
             arrived.release()
             arrived = arrived._replace(release=lambda: None)
-        waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
-        waiting.append(arrived)
         spans = arrived.batch.spans or arrived.batch.messages
         deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
-        if self._moves is not None and deadline < self._move_deadlines.get(arrived.batch.journal_id, inf):
-            self._move_deadlines[arrived.batch.journal_id] = deadline
-            # A sender's batches all wait for the moves of the first one's agents.
-            first = waiting[0].batch
-            for span in first.spans or first.messages:
+        waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
+        waiting.append(arrived._replace(waits_until=inf))
+        if self._moves is None:
+            return
+        # A batch also waits for the moves of its sender's earlier batches, so its deadline applies to those too.
+        for index in reversed(range(len(waiting))):
+            earlier = waiting[index]
+            if earlier.waits_until <= deadline:
+                break
+            waiting[index] = earlier._replace(waits_until=deadline)
+            for span in earlier.batch.spans or earlier.batch.messages:
                 self._moves.limit_fetch(span.to_agent, deadline)
 
     def _resume_after_move(self) -> None:
         for batches in self._awaiting_moves.values():
             self._pending.put_back(batches)
         self._awaiting_moves = {}
-        self._move_deadlines = {}
         self._awaiting_bytes = 0
         self._take_pending()
         if self._pending:
@@ -948,6 +950,7 @@ class PendingBatch(NamedTuple):
     release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
     session: object  # The batch arrived over this session.
     held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
+    waits_until: float = inf  # Its own TTLs, or those of later batches, end that wait at this time.
 
 
 class PendingBatches:

@@ -18,8 +18,8 @@ import sqlite3
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from itertools import islice
+from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 

@@ -90,6 +90,7 @@ class SiblingFiles:
         call = self._calls
         async with self._reading:
             if call > self._answered_calls:
+                await asyncio.sleep(0)  # This lets the other fetches of the same batch join.
                 calls = self._calls
                 files: dict[str, SiblingFile] = dict(await self._machine.journals())
                 for name, summary in files.items():

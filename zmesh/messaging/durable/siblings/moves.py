@@ -57,6 +57,8 @@ OFFER_S: Final = 1.0
 PAUSE_PER_AGENT_S: Final = 0.0002
 # At most this many fetches ask at a time. With more, each would be so slow that it could time out.
 MAX_ASKING: Final = 128
+# Together, they repeat at most one request in this time, because repeats would keep a slow sibling from answering.
+REPEAT_GAP_S: Final = 0.0125
 # A move is given up after this long without progress, so that a suspended program cannot block another one.
 MOVE_TIMEOUT_S: Final = 15.0
 # The report of a fetch that was given up ends with one of these.
@@ -200,6 +202,10 @@ class InboxMoves:
     def _new_home(self, agent_id: int) -> str | None:
         return self._locator.inbox_successor(self._runtime.node_id, agent_id)
 
+    @property
+    def _asking(self) -> int:
+        return len(self._fetches) - len(self._queued)
+
     def _mark_incomplete(self, agent_id: int) -> None:
         self.complete.discard(agent_id)
         self._unsurveyed.pop(agent_id, None)
@@ -215,7 +221,7 @@ class InboxMoves:
             del self._received[agent_id]
             self._fetches.pop(agent_id, None)
             self._queued.pop(agent_id, None)
-            if self._queued and len(self._fetches) - len(self._queued) < MAX_ASKING:
+            if self._queued and self._asking < MAX_ASKING:
                 next_agent, _ = self._queued.popitem(last=False)
                 self._received[next_agent].put_nowait(None)
             if task.cancelled() or self._is_closed:
@@ -262,7 +268,7 @@ class InboxMoves:
             return
         if self._machine is not None and self._index is not None and not self._locator.has_random_id(agent_id):
             request = InboxMove(MoveStep.FETCH, agent_id, next(self._ids))
-            if len(self._fetches) - len(self._queued) >= MAX_ASKING:
+            if self._asking >= MAX_ASKING:
                 self._queued[agent_id] = None
             fetch = self._fetches[agent_id] = Fetch(request, self._runtime.clock() + min_wait_s)
             self._start(agent_id, self._fetch(fetch, self._machine, self._index), is_fetch=True)
@@ -349,7 +355,8 @@ class InboxMoves:
         answers = fetch.answers
         has_progressed = False
         while any(name not in answers for name in asked):
-            timeout_s = min(POLL_S, fetch.ends_at - self._runtime.clock())
+            poll_s = max(POLL_S, self._asking * REPEAT_GAP_S)
+            timeout_s = min(poll_s, min(fetch.gives_up_at, fetch.ends_at) - self._runtime.clock())
             received = await _next_within(self._received[request.to_agent], timeout_s)
             if received is None:
                 break
