@@ -25,6 +25,20 @@ async def get_stuck(message):
     await asyncio.Event().wait()
 
 
+@in_loop
+async def test_messages_of_a_node_with_a_fixed_number_as_its_name_arrive_in_order_while_it_is_stopped(home):
+    got = []
+    async with Mesh(home) as mesh:
+        display = await mesh.node(None)
+        for price in range(2):
+            script = await mesh.node(f"{display.node_id}/90")
+            await script.send(2, b"%d" % price, durable=True)
+            await script.leave_network()
+        await display.register_agent(2, handler=lambda message: got.append(int(message.payload)))
+        await until(lambda: len(got) == 2, "both are handled")
+    assert got == [0, 1]
+
+
 @pytest.mark.parametrize("is_encrypted", [False, True])
 @in_loop
 async def test_sealed_messages_follow_their_agent_under_a_policy(home, is_encrypted):

@@ -173,6 +173,27 @@ async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_an
     await packer.expect(mesh, range(9), 60.0)
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(6))
+@unhurried
+async def test_sender_with_a_fixed_number_as_its_name_keeps_its_order_and_delivers_while_stopped(mesh, seed):
+    rng = random.Random(seed)
+    desk = machine(mesh, "desk")
+    others = []
+    for run in range(5):
+        others += [await desk() for _ in range(rng.randint(0, 2))]
+        script = await desk("desk/90")
+        await script.send(range(3 * run, 3 * run + 3))
+        await script.stop()
+        rng.shuffle(others)
+        for _ in range(rng.randint(0, len(others))):
+            await others.pop().stop()
+    await desk()
+    packer = Packer()
+    await packer.register(await machine(mesh, "shop")())
+    await packer.expect(mesh, range(15))
+
+
 @pytest.mark.parametrize("former_node", ["stopped", "running", "suspended"])
 @unhurried
 async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh, former_node):
