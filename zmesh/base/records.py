@@ -380,6 +380,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 9
 
     @property
+    def can_recall_name(self) -> bool:
+        """Whether the node's program can start while another process has borrowed its name."""
+        return self.protocol_revision >= 10
+
+    @property
     def supports_shared_inboxes(self) -> bool:
         """Whether the node can take over an agent's durable inbox from a stopped node of its machine."""
         return self.protocol_revision >= 10

@@ -10,6 +10,7 @@ import pytest
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError
+from zmesh.messaging.durable.siblings.summary import summarize_file
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
 from zmesh.security import Keystore
@@ -95,6 +96,26 @@ async def test_borrowed_name_is_recalled_but_a_running_one_is_not(home):
     with nodes.borrowed(name, recalls=True) as is_borrowed:
         assert (is_borrowed, nodes.use_of(name)) == (False, NameUse.RUNNING)
     claim.release()
+
+
+@pytest.mark.parametrize("may_borrow", [False, True])
+@in_loop
+async def test_journal_can_be_summarized_without_locking_its_name(home, monkeypatch, may_borrow):
+    name = await strand(home)
+    uses = []
+
+    def summarize(path):
+        uses.append(nodes.use_of(name))
+        return summarize_file(path)
+
+    nodes = Keystore(home, "default").node_store
+    async with Mesh(home) as mesh:
+        node = node_of(await mesh.node(None))
+        await node.reviver.close()
+        monkeypatch.setattr("zmesh.node.revival.real_machine.summarize_file", summarize)
+        assert node.home.machine.summarize_journal(name, may_borrow=may_borrow).has_messages
+        assert node.home.machine.summarize_journal(node.record.node_id, may_borrow=may_borrow) is None
+    assert uses == [NameUse.BORROWED if may_borrow else NameUse.FREE]
 
 
 @in_loop

@@ -735,3 +735,72 @@ async def test_revived_node_has_only_the_rights_of_its_machine(mesh, keeps_right
         assert mesh.now - began < 2
         assert await server.get("lamps/colour") == (b"red" if keeps_right else None)
         await reader.stop()
+
+
+@pytest.fixture
+def shards_stay(monkeypatch):
+    """As in version 0.9, a node that leaves does not move its shards to the last other node."""
+
+    async def keep_shards(_tracker, _least_wait_s):
+        pass
+
+    monkeypatch.setattr(EpochTracker, "step_down", keep_shards)
+    monkeypatch.setattr(EpochTracker, "hand_over_to_last", keep_shards)
+
+
+async def old_program_leaves(mesh, level=ConsistencyLevel.EVENTUAL, has_message=False):
+    """A program writes and leaves. Like one of version 0.9, it states the revision 9, and records no holders."""
+    desk = SimulatedMachine(mesh, "desk")
+    new = await start(mesh, desk)
+    old = await start(mesh, desk)
+    await old.call(node_of(old.network).own_record.change, protocol_revision=9)
+    await asyncio.sleep(4)
+    await old.put("plan", b"done", level)
+    if has_message:
+        await old.call(old.network.send, 9, b"order", durable=True)
+    await old.stop()
+    desk.holders.pop(old.name, None)
+    return desk, new
+
+
+@directed
+async def test_old_version_that_has_left_is_never_revived_for_its_state(mesh):
+    desk, new = await old_program_leaves(mesh)
+    assert await new.get("plan") == b"done"
+    await asyncio.sleep(40)
+    assert revived(desk) == []
+
+
+@directed
+async def test_old_version_that_is_killed_after_a_normal_stop_is_revived(mesh):
+    desk, _ = await old_program_leaves(mesh)
+    old = await start(mesh, desk)
+    await old.call(node_of(old.network).own_record.change, protocol_revision=9)
+    await old.put("plan", b"again")
+    await asyncio.sleep(1)
+    old.host.kill()
+    await mesh.until(lambda: revived(desk) == [old.name], 40.0)
+
+
+@pytest.mark.usefixtures("shards_stay")
+@pytest.mark.parametrize("need", ["message", "majority"])
+@directed
+async def test_old_version_gets_five_seconds_to_restart_and_is_then_revived_briefly(mesh, need):
+    if need == "message":
+        desk, new = await old_program_leaves(mesh, has_message=True)
+    else:
+        desk, new = await old_program_leaves(mesh, QUORUM)
+    got = []
+    await new.agent(9, handler=got.append)
+    await asyncio.sleep(4.5)
+    assert revived(desk) == []
+    await mesh.until(lambda: desk.revived_by, 1.0)
+    await mesh.until(lambda: not desk.revived_by, 3.0)
+    assert len(got) == (need == "message")
+
+
+@pytest.mark.usefixtures("shards_stay")
+@directed
+async def test_quorum_operation_does_not_wait_for_the_restart_of_an_old_version(mesh):
+    _, new = await old_program_leaves(mesh, QUORUM)
+    assert await asyncio.wait_for(new.get("plan", QUORUM), 1.5) == b"done"

@@ -70,8 +70,11 @@ class MachineHome(Protocol):
     def is_named_by_user(self, name: str) -> bool:
         """Whether a node gets this name only by asking for it. Blocks."""
 
-    def summarize_journal(self, name: str) -> JournalSummary | None:
-        """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+    def summarize_journal(self, name: str, *, may_borrow: bool) -> JournalSummary | None:
+        """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``.
+
+        Without ``may_borrow``, the name stays free, and all starts in this home wait instead.
+        """
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
         """Read the ``InboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""

@@ -7,6 +7,7 @@ import contextvars
 import os
 from collections.abc import Callable, Collection, Container, Coroutine, Hashable
 from contextlib import AbstractContextManager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -46,6 +47,9 @@ class _InboxIndexFile(_FileOfOneRun):
 
 
 F = TypeVar("F", bound=_FileOfOneRun)
+_decode_holders: Final = json.Decoder(_HoldersFile).decode
+# Each fetch reads the siblings' indexes, which are large if they have many agents, and rarely change.
+_decode_index: Final = lru_cache(maxsize=8)(json.Decoder(_InboxIndexFile).decode)
 
 
 class KeystoreMachine:
@@ -87,7 +91,7 @@ class KeystoreMachine:
         try:
             use = self._nodes.use_of(name)
             # A missing or damaged record only costs a revival, which writes a new one.
-            stored = self._read_if_current(name, HOLDERS_FILE, _HoldersFile) if has_state else None
+            stored = self._read_if_current(name, HOLDERS_FILE, _decode_holders) if has_state else None
             holders = None if stored is None else stored.holders
             # The messages of another machine name always wait for that name.
             is_named_by_user = machine_of(name) != machine_of(self._own) or self.is_named_by_user(name)
@@ -95,9 +99,9 @@ class KeystoreMachine:
         except KeystoreError as error:
             return NodeDirectory(name, NameUse.FREE, error=str(error))
 
-    def _read_if_current(self, name: str, file: str, kind: type[F]) -> F | None:
+    def _read_if_current(self, name: str, file: str, decode: Callable[[bytes], F]) -> F | None:
         try:
-            stored = json.decode(self._nodes.read(name, file), type=kind)
+            stored = decode(self._nodes.read(name, file))
             is_current = self._nodes.read(name, INCARNATION) == b"%d" % stored.incarnation
         except (DecodeError, UnicodeDecodeError, OSError):
             return None
@@ -118,12 +122,18 @@ class KeystoreMachine:
             return not (has_generated_name(name) or is_worker_node(name))
         return not self._keystore.gives_out(name)
 
-    def summarize_journal(self, name: str) -> JournalSummary | None:
-        with self._nodes.borrowed(name) as is_borrowed:
-            return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
+    def summarize_journal(self, name: str, *, may_borrow: bool) -> JournalSummary | None:
+        path = self._nodes.path(name) / JOURNAL
+        if may_borrow:
+            with self._nodes.borrowed(name) as is_borrowed:
+                return summarize_file(path) if is_borrowed else None
+        with self._nodes.guard():
+            if self._nodes.use_of(name) is not NameUse.FREE:
+                return None
+            return summarize_file(path)
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
-        stored = self._read_if_current(name, INBOX_INDEX_FILE, _InboxIndexFile)
+        stored = self._read_if_current(name, INBOX_INDEX_FILE, _decode_index)
         return None if stored is None else stored.agents
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
