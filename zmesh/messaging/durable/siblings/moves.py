@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -276,9 +276,8 @@ class InboxMoves:
             self.complete.add(agent_id)
 
     async def _fetch(self, fetch: Fetch, machine: MachineJournals, index: InboxIndex) -> None:
-        request = fetch.request
         answers = fetch.answers
-        agent_id = request.to_agent
+        agent_id = fetch.request.to_agent
         await self._limit_by_stored_messages(agent_id)
         timeout_s = self._runtime.with_min_wait(MOVE_TIMEOUT_S)
         fetch.gives_up_at = self._runtime.clock() + timeout_s
@@ -292,14 +291,7 @@ class InboxMoves:
                 break
             await index.claim([agent_id])
             try:
-                for name, file in missing.items():
-                    if await self._ask(name, file, request, machine):
-                        answers[name] = MoveStep.DONE
-                if agent_id in self._queued and not answers.keys() >= missing.keys():
-                    await self._wait_for_turn(fetch, timeout_s)
-                elif await self._store_answers(fetch, missing):
-                    self._progress_at = self._runtime.clock()
-                    fetch.gives_up_at = self._progress_at + timeout_s
+                await self._poll(fetch, missing, machine, timeout_s)
             except JournalError as error:
                 reason = f"cannot store the durable messages that agent {agent_id} has on another node: {error}"
                 self._runtime.incidents.report(IncidentKind.JOURNAL_FAILED, source="moved messages", reason=reason)
@@ -313,11 +305,22 @@ class InboxMoves:
         else:
             self.may_store_once[agent_id] = True
 
-    async def _wait_for_turn(self, fetch: Fetch, timeout_s: float) -> None:
-        """Wait for one event of a queued fetch. It does not time out while the fetches before it make progress."""
-        left_s = min(fetch.gives_up_at, fetch.ends_at) - self._runtime.clock()
-        await _next_within(self._received[fetch.request.to_agent], left_s)
-        fetch.gives_up_at = max(fetch.gives_up_at, self._progress_at + timeout_s)
+    async def _poll(
+        self, fetch: Fetch, missing: Mapping[str, SiblingFile], machine: MachineJournals, timeout_s: float
+    ) -> None:
+        """Ask the missing siblings once, and wait for their answers, or for the turn of a queued fetch."""
+        agent_id = fetch.request.to_agent
+        for name, file in missing.items():
+            if await self._ask(name, file, fetch.request, machine):
+                fetch.answers[name] = MoveStep.DONE
+        if agent_id in self._queued and any(name not in fetch.answers for name in missing):
+            left_s = min(fetch.gives_up_at, fetch.ends_at) - self._runtime.clock()
+            await _next_within(self._received[agent_id], left_s)
+            # A queued fetch does not time out while the fetches before it make progress.
+            fetch.gives_up_at = max(fetch.gives_up_at, self._progress_at + timeout_s)
+        elif await self._store_answers(fetch, missing):
+            self._progress_at = self._runtime.clock()
+            fetch.gives_up_at = self._progress_at + timeout_s
 
     async def _limit_by_stored_messages(self, agent_id: int) -> None:
         """Take the TTLs in this node's inbox into account, because a fetch also holds back those messages."""
