@@ -161,7 +161,7 @@ class DurableInbox:
         self.store_error = ""  # If the last messages could not be stored, this says why.
         self.moved = MovedMessages()
         # The journal has yet to commit these batches. Each one's callback maps to the agents of its new messages.
-        self._uncommitted_batches: dict[object, set[int]] = {}
+        self._uncommitted_batches: dict[object, dict[int, None]] = {}
         # A message has ended on its last attempt, and its deletion may not have been submitted yet. After a crash, the
         # next process would find it with all attempts used, and make it a dead letter.
         self._has_ended_at_last_attempt = False
@@ -238,7 +238,7 @@ class DurableInbox:
             else:
                 self._commit_failed(new_spans, size, error)
 
-        self._uncommitted_batches[done] = {stored.to_agent for stored in new_spans}
+        self._uncommitted_batches[done] = {stored.to_agent: None for stored in new_spans}
         if not new_spans:
             done(None, None)
             return
