@@ -9,7 +9,7 @@ from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 
-PAUSES_S = (0, 0, 0.3, 2)
+PAUSES_S = (0, 0, 0.3, 1.5)
 RELEASED = """
 import asyncio, sys, pathlib, zmesh
 
@@ -48,6 +48,8 @@ async def test_program_of_0_9_keeps_its_name_and_its_data_stays_available(tmp_pa
         path, *names = output.decode().splitlines()
         assert path.startswith(str(source))
         assert (old.returncode, names) == (0, [name or f"{network.node_id}/2"] * len(PAUSES_S))
+        # Every revival stores a list of holders, and 0.9 never does.
+        assert list(mesh.home.glob("*/nodes/*/holders.json")) == []
         assert await runs.value() == 1 + len(PAUSES_S)
         await until(lambda: len(got) == len(PAUSES_S), "all messages are handled")
     assert got == list(range(len(PAUSES_S)))

@@ -144,6 +144,20 @@ async def test_many_agents_wait_for_a_suspended_sibling_only_as_long_as_one(mesh
     former.host.kill()
 
 
+@unhurried
+async def test_node_asks_about_at_most_128_agents_at_a_time(mesh):
+    agent_ids = range(100, 250)
+    shop, receiver, former = await stuck_agents(mesh, agent_ids)
+    former.host.pause()
+    await register(receiver, agent_ids, get_stuck)
+    with counting() as counts:
+        sending = send(shop, agent_ids)
+        await asyncio.sleep(1)
+    assert counts["DurableBatchAcks.send_move"] == 128
+    former.host.kill()
+    await sending
+
+
 @pytest.mark.slow
 @unhurried
 async def test_moves_that_together_outlast_the_timeout_keep_the_order_and_warn_of_nothing(mesh):
