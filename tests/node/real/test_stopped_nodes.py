@@ -224,11 +224,11 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
     names = []
     has_joined = threading.Event()
 
-    def summarize_slowly(machine, name):
+    def summarize_slowly(machine, name, **options):
         names.append(name)
         if len(names) > MAX_NAMED_JOURNALS:
             assert has_joined.wait(PATIENCE_S)
-        return summarize(machine, name)
+        return summarize(machine, name, **options)
 
     monkeypatch.setattr(KeystoreMachine, "summarize_journal", summarize_slowly)
     async with Mesh(home) as mesh:
