@@ -26,7 +26,7 @@ from zmesh.node.revival.machine_home import MachineHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.security import Authority, Identity, RunningNode
-from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.inventory import Inventory
 from zmesh.security.policy.signed import PolicyOrder
@@ -112,6 +112,9 @@ class NodeHome(QuorumHome, Protocol):
     def authority(self) -> Authority:
         """Return the certificate authority, which issues invitations. Raises ``KeystoreError`` on a non-CA machine."""
 
+    def open_audit_log(self, on_error: Callable[[str], None]) -> AuditWriter | None:
+        """Return a writer for this machine's audit log, if there is one. ``AuditLog`` explains ``on_error``."""
+
     def open_rulings(self) -> Rulings:
         """Open the stored rulings, such as revocations. This does blocking I/O, and may raise ``KeystoreError``."""
 
@@ -190,6 +193,9 @@ class ControlPlaneApi(Protocol):
 
         Peers report their digests in heartbeats. The result is 0 for a peer that sends no heartbeats to this node.
         """
+
+    def admitted_certificate_of(self, node_id: str) -> bytes:
+        """Return the certificate with which a node may connect now, or b"". The registry can lag behind it."""
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """Check whether a member that acknowledges no messages is reachable.
@@ -293,6 +299,10 @@ class OpenEnvironment(Protocol):
 
     def incident_counts(self) -> Mapping[str, int]:
         """How often the control plane and the transports have reported each kind of incident."""
+
+    @property
+    def rulings(self) -> Rulings:
+        """The rulings that the control plane enforces, even if it could not store them. Only it may refresh them."""
 
     def stored_policy(self) -> PolicyOrder | None:
         """Return the access policy at startup, with its number and author. A ``PolicyNotice`` reports each change."""

@@ -23,6 +23,7 @@ from zmesh.base.limits import (
     MESSAGE_ID_BYTES,
 )
 from zmesh.base.model import Encoding
+from zmesh.base.records import Pin
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     TraceHeaders,
@@ -93,6 +94,7 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     # If the sender has taken these messages over from another node, this is that node's name.
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
     encoding: Encoding = Encoding.BYTES
+    pin: Pin | None = None
 
 
 class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
