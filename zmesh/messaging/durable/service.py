@@ -291,7 +291,7 @@ class DurableMessages:
         )
         self._periodic_checks = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
-            WaitingMessages(self._runtime, inbox, outbox),
+            WaitingMessages(self._runtime, self.locator, inbox, outbox),
             self._expiries,
         )
         self._runtime.timers.add(self._tick)
@@ -387,14 +387,19 @@ class DurableMessages:
         if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
             arrived.release()
             arrived = arrived._replace(release=lambda: None)
+        spans = arrived.batch.spans or arrived.batch.messages
+        deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
         waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
-        waiting.append(arrived)
-        if self._moves is not None:
-            spans = arrived.batch.spans or arrived.batch.messages
-            deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
-            # A sender's batches all wait for the moves of the first one's agents.
-            first = waiting[0].batch
-            for span in first.spans or first.messages:
+        waiting.append(arrived._replace(waits_until=inf))
+        if self._moves is None:
+            return
+        # A batch also waits for the moves of its sender's earlier batches, so its deadline applies to those too.
+        for index in reversed(range(len(waiting))):
+            earlier = waiting[index]
+            if earlier.waits_until <= deadline:
+                break
+            waiting[index] = earlier._replace(waits_until=deadline)
+            for span in earlier.batch.spans or earlier.batch.messages:
                 self._moves.limit_fetch(span.to_agent, deadline)
 
     def _resume_after_move(self) -> None:
@@ -470,15 +475,14 @@ class DurableMessages:
         """Store a batch, unless one of its agents must first get its earlier messages from a sibling."""
         batch = arrived.batch
         refused: list[int] | None = []
-        if batch.journal_id in self._awaiting_moves:
-            refused = None
-        elif self._moves is not None:
+        # This also starts the moves for a batch that waits behind another one, so that they run at the same time.
+        if self._moves is not None:
             for span in batch.spans or batch.messages:
                 if span.to_agent not in self._moves.complete:
                     agents = dict.fromkeys(each.to_agent for each in batch.spans or batch.messages)
                     refused = self._moves.refused_among(agents)
                     break
-        if refused is None:
+        if refused is None or batch.journal_id in self._awaiting_moves:
             self._await_move(arrived)
         else:
             waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
@@ -957,6 +961,7 @@ class PendingBatch(NamedTuple):
     release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
     session: object  # The batch arrived over this session.
     held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
+    waits_until: float = inf  # Its own TTLs, or those of later batches, end that wait at this time.
     certificate: bytes = b""  # The node had this certificate when the batch arrived.
 
 
