@@ -1,0 +1,200 @@
+"""One checker for each property. Each reads only the history, and yields its violations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import inf
+
+from tests.security.authorization import policy as oracle
+from tests.security.authorization.history import Delivery, History, Message, Process
+from tests.security.authorization.plan import DIRECT, DURABLE, QUEUED, TOPIC_OF, Kind
+from tests.security.authorization.policy import Policy
+from zmesh import Capability, MessageRefused, Refused
+from zmesh.security import AuditEntry, AuditEvent
+from zmesh.testing.conditions import EPOCH_MS
+
+# A node writes its refusals to the audit log at this interval, so a kill can lose the last ones.
+AUDIT_DELAY_S = 5.0
+# Within this time after its start, a process knows all nodes and they know it.
+JOIN_S = 1.0
+
+
+@dataclass(frozen=True)
+class Violation:
+    rule: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.rule}: {self.detail}"
+
+
+def check_all(history: History) -> Iterator[Violation]:
+    for check in check_rights, check_addresses, check_delivery, check_refusals, check_audit:
+        yield from check(history)
+
+
+def check_rights(history: History) -> Iterator[Violation]:
+    """No handler runs for a sender, or on a machine, that its node knows to lack the right.
+
+    A policy does not isolate the programs of one machine from each other.
+    """
+    for message, delivery in _deliveries(history):
+        if delivery.receiver.machine == message.sender.machine:
+            continue
+        if message.sender.machine in delivery.revoked:
+            yield _handled("a revoked machine's message is handled", message, delivery)
+        elif not _allows(history.policies[delivery.version], message, delivery.receiver):
+            yield _handled("a forbidden message is handled", message, delivery)
+
+
+def check_addresses(history: History) -> Iterator[Violation]:
+    """A message reaches only an agent that matches its address, and whose machine may offer the capability.
+
+    The right to offer is checked when a message passes to a process, which then finishes its backlog. So one of the
+    policies must allow it that some node had after both the message and the process had come to exist.
+    """
+    for message, delivery in _deliveries(history):
+        receiver = delivery.receiver
+        if not _matches(message, receiver):
+            yield _handled("a message reaches an agent that it was not addressed to", message, delivery)
+        elif isinstance(message.to, Capability) and receiver.machine != message.sender.machine:
+            oldest = max(message.oldest_version, receiver.oldest_version)
+            policies = history.policies[min(oldest, delivery.version) : delivery.newest_version + 1]
+            if not any(oracle.may_offer(policy, receiver.machine, message.to.name) for policy in policies):
+                yield _handled("a message reaches a machine that may not offer its capability", message, delivery)
+
+
+def check_delivery(history: History) -> Iterator[Violation]:
+    """Each allowed message is handled, or is reported: by an error, as a loss, as a dead letter, or as waiting."""
+    for message in history.messages:
+        if message.is_confirmed and not message.deliveries:
+            yield Violation("a receipt confirms a message that nobody has handled", str(message))
+        if message.error or message.message_id in history.reported_ids or not _must_arrive(history, message):
+            continue
+        policies = history.policies[message.oldest_version :]
+        receivers = [
+            process
+            for process in history.processes
+            if _matches(message, process) and _is_lasting(history, process)
+            if all(_allows(policy, message, process) for policy in policies)
+        ]
+        handled_by = [delivery.receiver for delivery in message.deliveries]
+        if message.kind in DIRECT or message.kind in QUEUED:
+            if message.kind in QUEUED:
+                receivers = [process for process in receivers if _was_subscribed(message, process)]
+            if receivers and not handled_by and not _waits_for_absent_agent(history, message, message.to):
+                yield Violation("an allowed message is lost in silence", str(message))
+            continue
+        for process in receivers:
+            is_missing = _was_subscribed(message, process) and process not in handled_by
+            if is_missing and message.sender.node_id not in process.gaps_from:
+                yield Violation("a subscriber misses an allowed message in silence", f"{message} for {process}")
+
+
+def check_refusals(history: History) -> Iterator[Violation]:
+    """A message is refused only if a policy forbids it, for one of the agents that it could reach."""
+    for message in _refused(history):
+        policies = history.policies[message.oldest_version : message.failed_version + 1]
+        if message.sender.machine not in history.revoked and all(
+            _allows_all(history, each, message) for each in policies
+        ):
+            yield Violation("an allowed message is refused", f"{message}: {message.error}")
+
+
+def check_audit(history: History) -> Iterator[Violation]:
+    """Each refusal that a sender sees is counted in an entry of the audit log, unless a node was killed just then."""
+    entries = [
+        entry
+        for entry in history.audit_entries
+        if entry.event is AuditEvent.REQUEST_REFUSED and entry.outcome == "refused"
+    ]
+    unused = [entry.count for entry in entries]
+    kills_at = [process.stopped_at for process in history.processes if process.is_killed]
+    # Each refusal takes the earliest entry that it can, which leaves the later entries for the later refusals.
+    for message in _refused(history):
+        if any(message.sent_at - JOIN_S <= at <= message.failed_at + AUDIT_DELAY_S for at in kills_at):
+            continue
+        index = next((at for at, entry in enumerate(entries) if unused[at] and _records(entry, message)), None)
+        if index is None:
+            yield Violation("a refusal is missing from the audit log", f"{message}: {message.error}")
+        else:
+            unused[index] -= 1
+
+
+def _deliveries(history: History) -> Iterator[tuple[Message, Delivery]]:
+    return ((message, delivery) for message in history.messages for delivery in message.deliveries)
+
+
+def _refused(history: History) -> Sequence[Message]:
+    return [message for message in history.messages if isinstance(message.error, Refused | MessageRefused)]
+
+
+def _handled(rule: str, message: Message, delivery: Delivery) -> Violation:
+    return Violation(rule, f"{message} by {delivery.receiver} at {delivery.at:.2f} s, under policy {delivery.version}")
+
+
+def _matches(message: Message, receiver: Process) -> bool:
+    program = receiver.program
+    match message.to:
+        case int(agent_id):
+            return program.agent_id == agent_id
+        case Capability(name=name, node=machine):
+            return program.capability == name and machine in (None, program.machine)
+    return message.kind is Kind.BROADCAST or TOPIC_OF[message.kind] in program.topics
+
+
+def _allows(policy: Policy, message: Message, receiver: Process) -> bool:
+    sender = message.sender.machine
+    if message.kind in DIRECT:
+        return oracle.may_send(policy, sender, receiver.machine, receiver.program.capability)
+    if message.kind is Kind.BROADCAST:
+        return oracle.may_broadcast(policy, sender)
+    topic = TOPIC_OF[message.kind]
+    may_receive = oracle.may_receive(policy, receiver.machine, topic, in_queue_group=message.kind in QUEUED)
+    return may_receive and oracle.may_publish(policy, sender, topic)
+
+
+def _allows_all(history: History, policy: Policy, message: Message) -> bool:
+    receivers = [process for process in history.processes if _matches(message, process)]
+    return bool(receivers) and all(_allows(policy, message, process) for process in receivers)
+
+
+def _is_lasting(history: History, process: Process) -> bool:
+    return not process.is_replaced and process.machine not in history.revoked
+
+
+def _must_arrive(history: History, message: Message) -> bool:
+    """Only a stored message outlasts its sender, and no message outlasts a revocation."""
+    if message.sender.machine in history.revoked:
+        return False
+    return not message.sender.is_replaced or (message.kind in DURABLE and message.is_accepted)
+
+
+def _waits_for_absent_agent(history: History, message: Message, agent_id: object) -> bool:
+    """Whether a durable message for an id may be in the inbox of a machine that the id has left, which reports it."""
+    holders = [process for process in history.processes if process.program.agent_id == agent_id]
+    machines = {process.machine for process in holders}
+    is_reported = history.reported_waits & {str(agent_id), *(process.node_id for process in holders)}
+    return message.kind in DURABLE and len(machines) > 1 and bool(is_reported or machines & history.revoked)
+
+
+def _was_subscribed(message: Message, process: Process) -> bool:
+    since = process.ready_at if message.kind is Kind.BROADCAST else process.joined_at.get(TOPIC_OF[message.kind], inf)
+    return max(since, message.sender.ready_at) + JOIN_S <= message.sent_at
+
+
+def _records(entry: AuditEntry, message: Message) -> bool:
+    if entry.at_ms < EPOCH_MS + int(1000 * message.sent_at):
+        return False
+    is_about_sender = entry.who.partition("/")[0] == message.sender.machine
+    if message.kind in DIRECT:
+        return (
+            is_about_sender
+            and entry.target.startswith(("ask ", "send ", "speak for "))
+            and "everyone" not in entry.target
+        )
+    if message.kind is Kind.BROADCAST:
+        return is_about_sender and entry.target == "send everyone"
+    topic = TOPIC_OF[message.kind]
+    return (is_about_sender and entry.target == f"publish {topic}") or entry.target == f"subscribe to {topic}"
