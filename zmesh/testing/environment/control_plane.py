@@ -25,7 +25,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.node.control.member_events import MemberNotices
-from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, StandingNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
@@ -328,6 +328,7 @@ class ControlProcess(MachineProcess):
                 self._notify(IncarnationNotice(above))
             case RulingsChanged():
                 self._expel_revoked()
+                self._notify(StandingNotice())
                 order = self.rulings.policy()
                 if order is not None and order != self._reported_policy:
                     self._reported_policy = order
@@ -406,6 +407,9 @@ class SimulatedControl:
     def refresh_rulings(self) -> None:
         """Announce the rulings that were signed here."""
         self._process.refresh_rulings()
+
+    def admitted_certificate_of(self, node_id: str) -> bytes:
+        return b"" if self._process.revocation_of(node_id) else self._process.rulings.certificate_of(node_id)
 
     def rulings_digest(self, node_id: str) -> int:
         process = self._process
