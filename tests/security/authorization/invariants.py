@@ -187,14 +187,11 @@ def _was_subscribed(message: Message, process: Process) -> bool:
 def _records(entry: AuditEntry, message: Message) -> bool:
     if entry.at_ms < EPOCH_MS + int(1000 * message.sent_at):
         return False
-    is_about_sender = entry.who.partition("/")[0] == message.sender.machine
+    act, _, target = entry.target.replace(" to ", " ").partition(" ")
+    if act == "subscribe":
+        return target == TOPIC_OF.get(message.kind)
+    if entry.who.partition("/")[0] != message.sender.machine:
+        return False
     if message.kind in DIRECT:
-        return (
-            is_about_sender
-            and entry.target.startswith(("ask ", "send ", "speak for "))
-            and "everyone" not in entry.target
-        )
-    if message.kind is Kind.BROADCAST:
-        return is_about_sender and entry.target == "send everyone"
-    topic = TOPIC_OF[message.kind]
-    return (is_about_sender and entry.target == f"publish {topic}") or entry.target == f"subscribe to {topic}"
+        return act in ("ask", "send", "speak") and target != "everyone"
+    return target == TOPIC_OF.get(message.kind, "everyone")

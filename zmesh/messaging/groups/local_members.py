@@ -44,6 +44,7 @@ from zmesh.messaging.received import PRIORITIES, message_ids, messages_with_opti
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -194,21 +195,16 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
 
 
 def _opened_frame(runtime: NodeRuntime, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
-    """Decrypt a frame if it is encrypted. Returns None if that fails, or if required encryption is missing."""
+    """Decrypt a frame if it is encrypted. Returns None if that fails, or if the policy refuses the whole frame."""
+    access = runtime.access
+    if origin.group is not None and not access.may_receive(origin.node_id, origin.group):
+        _refuse_frame(runtime, origin, frame, access.explain(runtime.node_id, Act.WATCH, origin.group))
+        return None
     is_sealed = frame.options is not None and frame.options.message_type >= SEALED
     if not is_sealed:
-        if runtime.access.may_publish_unsealed(origin.node_id, origin.group):
+        if access.may_publish_unsealed(origin.node_id, origin.group):
             return frame
-        first = frame.first
-        for record_group in frame.record_groups:
-            _refuse(
-                runtime,
-                origin,
-                record_group,
-                first,
-                "the policy requires the message to be sealed (end-to-end encrypted)",
-            )
-            first += len(record_group.payloads)
+        _refuse_frame(runtime, origin, frame, "the policy requires the message to be sealed (end-to-end encrypted)")
         return None
 
     # A sealed message always has a frame of its own.
@@ -220,6 +216,13 @@ def _opened_frame(runtime: NodeRuntime, origin: Origin, frame: PublishedMessages
         _refuse(runtime, origin, record_group, frame.first, f"cannot decrypt a sealed message: {error}")
         return None
     return replace(frame, record_groups=[replace(record_group, payloads=payloads, keys=None)])
+
+
+def _refuse_frame(runtime: NodeRuntime, origin: Origin, frame: PublishedMessages, detail: str) -> None:
+    first = frame.first
+    for record_group in frame.record_groups:
+        _refuse(runtime, origin, record_group, first, detail)
+        first += len(record_group.payloads)
 
 
 def _refuse(

@@ -147,8 +147,11 @@ class MessageAccessCheck:
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
             return None
+        member = record_group.to_agent
+        if not all(verdicts) or not all(self._access.may_receive(node_id, group, member) for group in groups):
+            return False
         # These messages are not *sealed* (end-to-end encrypted), which a policy can require.
-        return all(verdicts) and all(self._access.may_publish_unsealed(node_id, group) for group in groups)
+        return all(self._access.may_publish_unsealed(node_id, group) for group in groups)
 
     def _refuse(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         group = _group_of(record_group.payloads[0]) if record_group.kind is QUEUED and record_group.payloads else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -235,7 +236,7 @@ class Mailboxes(dict[int, Mailbox]):
         if self._runtime.access.standing.may_exclude_anyone():
             self._refuse_queued(self._revocation_of)
 
-    def _revocation_of(self, message: ReceivedMessage) -> str:
+    def _revocation_of(self, _mailbox: Mailbox, message: ReceivedMessage) -> str:
         access = self._runtime.access
         node_id = message.sender_node or ""
         revocation = access.standing.revocation_of(node_id, message.timestamp)
@@ -245,11 +246,11 @@ class Mailboxes(dict[int, Mailbox]):
         access.count_refusal(node_id, what, 1, cause=RefusalCause.REVOKED)
         return revocation.reason
 
-    def _refuse_queued(self, refusal_of: Callable[[ReceivedMessage], str]) -> None:
+    def _refuse_queued(self, refusal_of: Callable[[Mailbox, ReceivedMessage], str]) -> None:
         for mailbox in self.values():
             # A handler's thread may be reading ahead in the backlog, and must stop before the backlog changes.
             mailbox.end_prefetch()
-            mailbox.backlog.refuse(refusal_of)
+            mailbox.backlog.refuse(partial(refusal_of, mailbox))
 
 
 class _PolicyPass:
@@ -278,16 +279,27 @@ class _PolicyPass:
         verdict = self._authorize_or_defer(request)
         return self._keeps_unknown_streams if verdict is None else verdict
 
-    def refusal_of_queued(self, message: ReceivedMessage) -> str:
-        """Why a message must go, or "". An unknown sender's stays: an authorized agent may send and then close."""
-        if self._authorize_or_defer(message) is not False:
-            return ""
+    def refusal_of_queued(self, mailbox: Mailbox, message: ReceivedMessage) -> str:
+        """Why a message must go, or "". An agent may send and close, so an unknown one is judged by its machine."""
         node_id = message.sender_node or ""
+        verdict = self._authorize_or_defer(message)
+        if verdict is None:
+            verdict = self._access.may_any_agent_send(node_id, message.to_agent, message.group)
+        if verdict and self._may_receive(mailbox, message):
+            return ""
         if message.group is None and message.to_agent is not None:
             return explain_refused_message(node_id, message.to_agent)
         if message.group is None:
             return self._access.explain(node_id, Act.SEND, EVERYONE)
-        return self._access.explain(node_id, Act.PUBLISH, message.group)
+        return self._access.explain_message(node_id, message.from_agent, mailbox.agent_id, message.group)
+
+    def _may_receive(self, mailbox: Mailbox, message: ReceivedMessage) -> bool:
+        """Whether the subscriber may still get an event. One without a handler can read those that have arrived."""
+        # Of all published messages, only those for a member of a queue group name their receiver.
+        member = message.to_agent
+        if message.group is None or (member is None and not mailbox.has_handler):
+            return True
+        return self._access.may_receive(message.sender_node or "", message.group, member)
 
     def _authorize_or_defer(self, message: ReceivedMessage) -> bool | None:
         """Return the policy's verdict. If the sender is unknown, return None, and note it for any further pass."""

@@ -442,6 +442,16 @@ class AccessControl:
                 call(node_id, agent_id)
         return verdict
 
+    def may_receive(self, node_id: str, group: str, queue_member: int | None = None) -> bool:
+        """Whether this node, or its member of a queue group, may get what that node has published to a group.
+
+        Publishers skip a forbidden subscriber, but a new policy also meets events on their way and in mailboxes.
+        """
+        act = Act.WATCH if queue_member is None else Act.SUBSCRIBE
+        # A dry run counts the subscription, and not each of its events.
+        is_allowed = node_id == self._own_node_id or self.allows(act, group, queue_member)
+        return is_allowed or self.may_this_node(act, group, queue_member)
+
     def may_publish_unsealed(self, node_id: str, group: str | None) -> bool:
         """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
         if self.enforced_or_observed is None or group is None or node_id == self._own_node_id:
@@ -481,16 +491,31 @@ class AccessControl:
             return self.may_send(node_id, from_agent, to_agent)
         if self.is_suspended or self._known_while_parsing is not None:
             return None
+        return self._evaluate_by_certificate(node_id, certificate, None if group else to_agent, group)
+
+    def may_any_agent_send(self, node_id: str, to_agent: int | None, group: str | None) -> bool:
+        """Whether the policy could allow a message of an agent that has ended, whatever capabilities that had."""
+        certificate = self._directory.certificate_of(node_id)
+        if self.enforced is None or certificate is None or node_id == self._own_node_id:
+            return True
+        return self._evaluate_by_certificate(node_id, certificate, None if group else to_agent, group)
+
+    def _evaluate_by_certificate(
+        self, node_id: str, certificate: bytes, to_agent: int | None, group: str | None
+    ) -> bool:
+        """Judge a message to a local agent, to a group, or else a broadcast, by the rights of its sender's machine."""
+        if to_agent is not None:
+            act, target = self._act_to_reach(to_agent)
+        else:
+            act, target = (Act.PUBLISH, group) if group else (Act.SEND, EVERYONE)
 
         def rule(policy: Policy) -> object:
             sender = self.certified_actor(policy, node_id, certificate, is_former=True)
-            if group:
-                return policy.find(sender, Act.PUBLISH, group)
+            if to_agent is None:
+                return policy.find(sender, act, target)
             return policy.find_for_message(sender, self._actor(policy, self._own_node_id, to_agent))
 
-        if group:
-            return self._evaluate(node_id, _describe_act(Act.PUBLISH, group), rule)
-        return self._evaluate(node_id, _describe_act(*self._act_to_reach(to_agent)), rule)
+        return self._evaluate(node_id, _describe_act(act, target), rule)
 
     def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
         """Whether the registry lists the sender with this certificate's name and roles.

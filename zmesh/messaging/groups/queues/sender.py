@@ -36,6 +36,7 @@ from zmesh.messaging.routes.router import Destination, Router, has_room
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.rules import Act
 
 # A node tracks at most this many messages that queue groups have not handled yet. At the limit, publishers wait.
 MAX_UNHANDLED: Final = 4096
@@ -509,10 +510,15 @@ class QueueSender:
                 continue
             if outcome == HANDLED:
                 self.end(message)
-            elif outcome in REDELIVERED_AFTER:
+            elif outcome in REDELIVERED_AFTER or self._is_member_forbidden(message, outcome):
                 self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
             else:
                 self.end(message, failure_of(outbox, number, outcome, detail))
+
+    def _is_member_forbidden(self, message: QueuedMessage, outcome: str) -> bool:
+        """Whether a message was refused although its publisher has the right, so that another member may take it."""
+        access = self._runtime.access
+        return outcome == LossCause.REFUSED and access.allows(Act.PUBLISH, message.group, message.from_agent)
 
     def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
         """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""

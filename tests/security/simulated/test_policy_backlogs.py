@@ -1,0 +1,115 @@
+"""A new policy also applies to the messages that wait in a mailbox, or are on their way to it."""
+
+import asyncio
+
+import pytest
+
+from tests.security.simulated.test_policy_changes import HUB, OPEN, pair, phone_may, soon
+from tests.support.meshes import simulated
+from zmesh.testing import Delay, Rule
+
+PAYLOADS = [b"1", b"2", b"3"]
+
+
+class SlowReceiver:
+    """Its handler takes the first message, and then waits for the gate."""
+
+    def __init__(self):
+        self.heard = []
+        self.gate = asyncio.Event()
+
+    async def handle(self, message):
+        self.heard.append(message.payload)
+        await self.gate.wait()
+
+    async def finish(self):
+        self.gate.set()
+        await asyncio.sleep(2.0)
+        return self.heard
+
+
+def refusals_of(node):
+    return [loss.detail for loss in node.losses() if loss.cause == "refused"]
+
+
+@pytest.mark.parametrize(
+    ("queue", "policy", "keeps"),
+    [
+        (None, HUB, False),
+        (None, phone_may('may.watch = ["news"]'), True),
+        ("crew", phone_may('may.watch = ["news"]'), False),
+        ("crew", phone_may('may.subscribe-to = ["news"]'), True),
+    ],
+    ids=["forbidden subscriber", "watcher", "forbidden member", "member"],
+)
+@simulated
+async def test_waiting_events_need_the_right_of_their_subscriber(mesh, queue, policy, keeps):
+    hub, phone = await pair(mesh)
+    receiver = SlowReceiver()
+    await (await phone.register_agent(7, handler=receiver.handle, concurrency=1)).join_group("news", queue=queue)
+    publisher = await hub.register_agent(1)
+    for payload in PAYLOADS:
+        await publisher.publish("news", payload)
+    await soon(lambda: receiver.heard)
+    await hub.apply_policy(policy)
+    assert await receiver.finish() == (PAYLOADS if keeps else PAYLOADS[:1])
+    assert bool(refusals_of(phone)) is not keeps
+    assert all("does not allow phone to subscribe to news" in detail for detail in refusals_of(phone))
+
+
+@pytest.mark.parametrize("queue", [None, "crew"])
+@simulated
+async def test_an_event_on_its_way_does_not_reach_a_subscriber_that_is_forbidden_meanwhile(mesh, queue):
+    hub, phone = await pair(mesh)
+    desk = await mesh.node("desk")
+    both = HUB.replace(b'["hub"]', b'["hub", "desk"]')
+    await hub.apply_policy(both + OPEN.removeprefix(HUB))
+    heard = []
+    agent = await phone.register_agent(7, handler=lambda message: heard.append(message.payload))
+    await agent.join_group("news", queue=queue)
+    publisher = await desk.register_agent(1)
+    await publisher.publish("news", b"before")
+    await soon(lambda: heard)
+    with mesh.simulation.rules(Rule(("desk",), ("phone",), delay=Delay.fixed(0.3))):
+        await publisher.publish("news", b"on its way")
+        await asyncio.sleep(0.1)
+        await hub.apply_policy(both)
+        await soon(lambda: refusals_of(phone))
+    assert heard == [b"before"]
+    assert "does not allow phone to subscribe to news" in refusals_of(phone)[0]
+
+
+@simulated
+async def test_the_backlog_of_a_forbidden_member_goes_to_another_one(mesh):
+    hub, phone = await pair(mesh)
+    forbidden = SlowReceiver()
+    await (await phone.register_agent(7, handler=forbidden.handle, concurrency=1)).join_group("jobs", queue="crew")
+    publisher = await hub.register_agent(1)
+    for payload in PAYLOADS:
+        await publisher.publish("jobs", payload)
+    await soon(lambda: forbidden.heard)
+    other = SlowReceiver()
+    await (await hub.register_agent(2, handler=other.handle)).join_group("jobs", queue="crew")
+    assert other.heard == []
+    await hub.apply_policy(HUB)
+    assert await other.finish() == PAYLOADS[1:]
+
+
+@pytest.mark.parametrize("way", ["send", "broadcast", "publish"])
+@pytest.mark.parametrize("is_allowed", [False, True])
+@simulated
+async def test_waiting_messages_of_a_closed_agent_are_judged_by_its_machine(mesh, way, is_allowed):
+    hub, phone = await pair(mesh)
+    receiver = SlowReceiver()
+    await (await hub.register_agent(1, handler=receiver.handle, concurrency=1)).join_group("news")
+    sender = await phone.register_agent(7, ["report"])
+    await phone.registry.wait_for_agent(1)
+    addresses = {"send": [1], "broadcast": [], "publish": ["news"]}
+    for payload in PAYLOADS:
+        await getattr(sender, way)(*addresses[way], payload)
+    await soon(lambda: receiver.heard)
+    await sender.close()
+    await soon(lambda: not hub.registry.agents_of("phone").get(7))
+    reporters = b'\n[reporters]\ncapabilities = ["report"]\nmay.send-to = ["everyone"]\nmay.publish-to = ["news"]'
+    await hub.apply_policy(phone_may('may.offer = ["report"]' if is_allowed else 'may.offer = ["other"]') + reporters)
+    assert await receiver.finish() == (PAYLOADS if is_allowed else PAYLOADS[:1])
