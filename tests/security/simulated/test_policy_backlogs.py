@@ -59,7 +59,7 @@ async def test_waiting_events_need_the_right_of_their_subscriber(mesh, queue, po
 
 @pytest.mark.parametrize("queue", [None, "crew"])
 @simulated
-async def test_an_event_on_its_way_does_not_reach_a_subscriber_that_is_forbidden_meanwhile(mesh, queue):
+async def test_a_forbidden_subscriber_refuses_the_events_of_a_publisher_that_has_the_old_policy(mesh, queue):
     hub, phone = await pair(mesh)
     desk = await mesh.node("desk")
     both = HUB.replace(b'["hub"]', b'["hub", "desk"]')
@@ -70,11 +70,12 @@ async def test_an_event_on_its_way_does_not_reach_a_subscriber_that_is_forbidden
     publisher = await desk.register_agent(1)
     await publisher.publish("news", b"before")
     await soon(lambda: heard)
-    with mesh.simulation.rules(Rule(("desk",), ("phone",), delay=Delay.fixed(0.3))):
-        await publisher.publish("news", b"on its way")
-        await asyncio.sleep(0.1)
-        await hub.apply_policy(both)
+    with mesh.simulation.rules(Rule(targets=("desk",), delay=Delay.fixed(0.4))):
+        applying = asyncio.create_task(hub.apply_policy(both))
+        await soon(lambda: any(problem.kind == "paused_by_policy" for problem in phone.problems()))
+        await publisher.publish("news", b"after")
         await soon(lambda: refusals_of(phone))
+        await applying
     assert heard == [b"before"]
     assert "does not allow phone to subscribe to news" in refusals_of(phone)[0]
 
