@@ -7,6 +7,7 @@ import pytest
 from tests.security.simulated.test_policy_changes import HUB, OPEN, pair, phone_may, soon
 from tests.support.meshes import simulated
 from zmesh.testing import Delay, Rule
+from zmesh.testing.authority import certify
 
 PAYLOADS = [b"1", b"2", b"3"]
 
@@ -114,3 +115,22 @@ async def test_waiting_messages_of_a_closed_agent_are_judged_by_its_machine(mesh
     reporters = b'\n[reporters]\ncapabilities = ["report"]\nmay.send-to = ["everyone"]\nmay.publish-to = ["news"]'
     await hub.apply_policy(phone_may('may.offer = ["report"]' if is_allowed else 'may.offer = ["other"]') + reporters)
     assert await receiver.finish() == (PAYLOADS if is_allowed else PAYLOADS[:1])
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("count", [2, 50])
+@simulated
+async def test_the_audit_log_counts_each_refused_message_of_a_batch(mesh, durable, count):
+    audit_log = certify(mesh.simulation.world, {})
+    hub, phone = await pair(mesh)
+    receiver = SlowReceiver()
+    await hub.register_agent(1, handler=receiver.handle, concurrency=1)
+    sender = await phone.register_agent(7)
+    await sender.send(1, b"first", wait_for_ready=True)
+    await soon(lambda: receiver.heard)
+    receipts = await asyncio.gather(*(sender.send(1, b"later", durable=durable) for _ in range(count)))
+    await receipts[-1].delivered()
+    await hub.apply_policy(HUB)
+    assert await receiver.finish() == [b"first"]
+    await hub.leave_network()
+    assert sum(entry.count for entry in audit_log.entries if entry.event == "request.refused") == count

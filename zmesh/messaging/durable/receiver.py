@@ -999,6 +999,9 @@ class InboxPolicy:
         if self._is_unproven(stored):
             access.count_refusal(stored.sender_node, what, span.length, cause=RefusalCause.UNPROVEN)
             return f"{stored.sender_node} forwarded the message without its sender's valid signature"
+        # The rules count a refusal each time that they are asked, and were asked once for the whole span.
+        for number in range(span.first + 1, span.last + 1):
+            self.check(span._replace(first=number, last=number))
         sender = stored.senders[span.first - stored.first]
         return access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
 

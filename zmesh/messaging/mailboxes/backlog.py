@@ -255,8 +255,8 @@ class Backlog:
     def refuse(self, refusal_of: Callable[[ReceivedMessage], str]) -> None:
         """Drop the messages for which ``refusal_of`` returns a reason. Durable messages are left to their inbox.
 
-        The messages of a batch share their sender and topic, so only the first is checked. Batches of retained messages
-        are the exception, and are checked message by message.
+        The messages of a batch share their sender and topic, so the first decides for all. Batches of retained
+        messages are the exception, and are judged message by message.
         """
         for batch in [batch for batch in self._queue if not batch.is_durable]:
             messages = list(batch.messages)
@@ -264,6 +264,9 @@ class Backlog:
             if messages and messages[0].retained:
                 self._refuse_retained(batch, messages, refusal_of)
             elif messages and (reason := refusal_of(messages[0])):
+                # Each call counts a refusal for the audit log.
+                for message in messages[1:]:
+                    refusal_of(message)
                 self.discard(batch)
                 self.stop_counting(batch, len(messages))
                 refused_count = self._reporter.drop_refused(batch, reason)
