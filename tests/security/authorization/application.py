@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from typing import Protocol
 
@@ -17,7 +18,6 @@ from zmesh.testing import Place
 SENDER_IDS = {machine: 100 * number for number, machine in enumerate((HUB, *GUESTS), 1)}
 REJOIN_INTERVAL_S = 1.0
 TIMEOUT_S = 5.0
-WAITING = ("messages_waiting", "messages_elsewhere")
 
 
 class Observer(Protocol):
@@ -59,7 +59,9 @@ class Application:
         history = self._history
         history.reported_ids.update(letter.message_id for letter in await self.network.dead_letters())
         history.reported_ids.update(loss.message_id for loss in self.network.losses())
-        history.reported_waits.update(each.source for each in self.network.problems() if each.kind in WAITING)
+        for problem in self.network.problems():
+            if problem.kind == "messages_waiting":
+                history.awaited_ids.update(map(int, re.findall(r"with the id (\d+)", problem.reason)))
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         self._running.append(self._tasks.create_task(work))

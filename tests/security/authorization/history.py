@@ -86,5 +86,5 @@ class History:
     audit_entries: list[AuditEntry] = field(default_factory=list)
     # At their ends, the nodes reported dead letters or losses of these messages.
     reported_ids: set[str] = field(default_factory=set)
-    # They also reported that durable messages wait for these agents, or on these stopped nodes.
-    reported_waits: set[str] = field(default_factory=set)
+    # They also reported that durable messages wait for the agents with these ids.
+    awaited_ids: set[int] = field(default_factory=set)

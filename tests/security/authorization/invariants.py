@@ -56,7 +56,9 @@ def check_addresses(history: History) -> Iterator[Violation]:
     """
     for message, delivery in _deliveries(history):
         receiver = delivery.receiver
-        if not _matches(message, receiver):
+        # The durable copy for a subscriber is addressed to its id, so that it outlasts a restart.
+        is_copy = message.kind is Kind.DURABLE_TOPIC
+        if not any(_matches(message, each) for each in (_holders_of_id(history, receiver) if is_copy else [receiver])):
             yield _handled("a message reaches an agent that it was not addressed to", message, delivery)
         elif isinstance(message.to, Capability) and receiver.machine != message.sender.machine:
             oldest = max(message.oldest_version, receiver.oldest_version)
@@ -83,7 +85,7 @@ def check_delivery(history: History) -> Iterator[Violation]:
         if message.kind in DIRECT or message.kind in QUEUED:
             if message.kind in QUEUED:
                 receivers = [process for process in receivers if _was_subscribed(message, process)]
-            if receivers and not handled_by and not _waits_for_absent_agent(history, message, message.to):
+            if receivers and not handled_by and not _waits_for_replaced_agent(history, message):
                 yield Violation("an allowed message is lost in silence", str(message))
             continue
         for process in receivers:
@@ -144,6 +146,10 @@ def _matches(message: Message, receiver: Process) -> bool:
     return message.kind is Kind.BROADCAST or TOPIC_OF[message.kind] in program.topics
 
 
+def _holders_of_id(history: History, process: Process) -> list[Process]:
+    return [each for each in history.processes if each.program.agent_id == process.program.agent_id]
+
+
 def _allows(policy: Policy, message: Message, receiver: Process) -> bool:
     sender = message.sender.machine
     if message.kind in DIRECT:
@@ -171,12 +177,19 @@ def _must_arrive(history: History, message: Message) -> bool:
     return not message.sender.is_replaced or (message.kind in DURABLE and message.is_accepted)
 
 
-def _waits_for_absent_agent(history: History, message: Message, agent_id: object) -> bool:
-    """Whether a durable message for an id may be in the inbox of a machine that the id has left, which reports it."""
-    holders = [process for process in history.processes if process.program.agent_id == agent_id]
-    machines = {process.machine for process in holders}
-    is_reported = history.reported_waits & {str(agent_id), *(process.node_id for process in holders)}
-    return message.kind in DURABLE and len(machines) > 1 and bool(is_reported or machines & history.revoked)
+def _waits_for_replaced_agent(history: History, message: Message) -> bool:
+    """Whether a durable message is reported to wait for an agent whose id has gone elsewhere, or is revoked with it.
+
+    A message to an id, or to a capability on a named machine, is never reassigned.
+    """
+    is_pinned = isinstance(message.to, int) or (isinstance(message.to, Capability) and message.to.node is not None)
+    if message.kind is not Kind.DURABLE or not is_pinned:
+        return False
+    for process in history.processes:
+        is_reported = process.is_replaced and process.program.agent_id in history.awaited_ids
+        if _matches(message, process) and (is_reported or process.machine in history.revoked):
+            return True
+    return False
 
 
 def _was_subscribed(message: Message, process: Process) -> bool:

@@ -14,7 +14,7 @@ from tests.security.authorization import invariants
 from tests.security.authorization.application import Application
 from tests.security.authorization.history import Delivery, History, Process
 from tests.security.authorization.plan import Apply, Plan, Program, Replace, Revoke, Step, Stop
-from tests.security.authorization.policy import CAPABILITIES, GUESTS, HUB, OPEN, role_of, text_of
+from tests.security.authorization.policy import GUESTS, HUB, OPEN, role_of, text_of
 from zmesh import NetworkError
 from zmesh.security.ca.administration import revocations
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
@@ -64,11 +64,6 @@ class Trial:
             await self._send(2, PAUSE_S)
 
         await self._apply(Apply(OPEN))
-        # Only a running node can pass on or report the messages on its machine's disk.
-        running = {application.process.machine for application in self._applications.values()}
-        for agent_id, machine in enumerate(GUESTS, SPARE_IDS):
-            if machine not in running | self.history.revoked:
-                await self._start(Program(machine, agent_id, CAPABILITIES[0], topics=()))
         await self._wait_for_last_messages()
         await asyncio.gather(*(self._stop(agent_id, Stop.END) for agent_id in list(self._applications)))
 
@@ -76,8 +71,17 @@ class Trial:
         deadline = self._now + DELIVERY_S
         while self._now < deadline and any(invariants.check_delivery(self.history)):
             await asyncio.sleep(DELIVERY_POLL_S)
+            await self._restart_stopped_nodes()
             for application in self._applications.values():
                 await self._run_on(application, application.record_reports())
+
+    async def _restart_stopped_nodes(self) -> None:
+        """An inbox waits for the next program with its node's name, which passes its messages on or reports them."""
+        running = {application.process.node_id for application in self._applications.values()}
+        stopped = {each.node_id: each.machine for each in self.history.processes if each.node_id not in running}
+        for machine in stopped.values():
+            if machine not in self.history.revoked:
+                await self._start(Program(machine, SPARE_IDS + len(self.history.processes), "spare", topics=()))
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
