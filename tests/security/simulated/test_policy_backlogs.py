@@ -1,6 +1,7 @@
 """A new policy also applies to the messages that wait in a mailbox, or are on their way to it."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -97,7 +98,7 @@ async def test_the_backlog_of_a_forbidden_member_goes_to_another_one(mesh):
     assert await other.finish() == PAYLOADS[1:]
 
 
-@pytest.mark.parametrize("way", ["send", "broadcast", "publish"])
+@pytest.mark.parametrize("way", ["send", "durable send", "broadcast", "publish"])
 @pytest.mark.parametrize("is_allowed", [False, True])
 @simulated
 async def test_waiting_messages_of_a_closed_agent_are_judged_by_its_machine(mesh, way, is_allowed):
@@ -106,15 +107,20 @@ async def test_waiting_messages_of_a_closed_agent_are_judged_by_its_machine(mesh
     await (await hub.register_agent(1, handler=receiver.handle, concurrency=1)).join_group("news")
     sender = await phone.register_agent(7, ["report"])
     await phone.registry.wait_for_agent(1)
-    addresses = {"send": [1], "broadcast": [], "publish": ["news"]}
-    for payload in PAYLOADS:
-        await getattr(sender, way)(*addresses[way], payload)
+    calls = {
+        "send": partial(sender.send, 1),
+        "durable send": partial(sender.send, 1, durable=True),
+        "broadcast": sender.broadcast,
+        "publish": partial(sender.publish, "news"),
+    }
+    await sender.send(1, b"first")
     await soon(lambda: receiver.heard)
+    await (await calls[way](b"second")).delivered()
     await sender.close()
     await soon(lambda: not hub.registry.agents_of("phone").get(7))
     reporters = b'\n[reporters]\ncapabilities = ["report"]\nmay.send-to = ["everyone"]\nmay.publish-to = ["news"]'
     await hub.apply_policy(phone_may('may.offer = ["report"]' if is_allowed else 'may.offer = ["other"]') + reporters)
-    assert await receiver.finish() == (PAYLOADS if is_allowed else PAYLOADS[:1])
+    assert await receiver.finish() == ([b"first", b"second"] if is_allowed else [b"first"])
 
 
 @pytest.mark.parametrize("durable", [False, True])

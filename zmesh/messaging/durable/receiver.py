@@ -960,6 +960,10 @@ class InboxPolicy:
             for sender in dict.fromkeys(senders)
         }
         decision = decisions[senders[0]]
+        # Waiting for an unlisted sender's record is pointless if its whole machine lacks the right.
+        is_unlisted = decision is None and not certificate
+        if is_unlisted and not self._runtime.access.may_any_agent_send(node_id, stored.to_agent, stored.group):
+            return span, False
         if all(other is decision for other in decisions.values()):
             return span, decision
         prefix_length = next(index for index, sender in enumerate(senders) if decisions[sender] is not decision)
