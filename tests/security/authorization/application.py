@@ -159,10 +159,10 @@ class Application:
                 return _read_all(agent.stream(to, payload, timeout_s=TIMEOUT_S))
             case Kind.BROADCAST:
                 return agent.broadcast(payload)
-            case Kind.DURABLE_GROUP:
-                return self.network.topic(TOPIC_OF[message.kind], int).publish(message.number, durable=True)
             case _:
-                return agent.publish(TOPIC_OF[message.kind], payload, durable=message.kind in DURABLE)
+                # The typed subscriber of the durable queue group reads the payload as a JSON number.
+                topic = TOPIC_OF[message.kind]
+                return agent.publish(topic, payload, durable=message.kind in DURABLE, encoding=zmesh.Encoding.JSON)
 
 
 async def _read_all(stream: AsyncIterator[bytes]) -> list[bytes]:
