@@ -20,8 +20,7 @@ class Process:
     oldest_version: int
     node_id: str = ""
     ready_at: float = inf
-    stopped_at: float = inf
-    is_killed: bool = False
+    killed_at: float = inf
     # A step has stopped the process, so it did not run until the end.
     is_replaced: bool = False
     joined_at: dict[str, float] = field(default_factory=dict)

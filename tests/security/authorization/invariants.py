@@ -105,17 +105,17 @@ def check_refusals(history: History) -> Iterator[Violation]:
 
 
 def check_audit(history: History) -> Iterator[Violation]:
-    """Each refusal that a sender sees is counted in an entry of the audit log, unless a node was killed just then."""
+    """Each refusal that a sender sees is counted in an entry of the audit log, unless its node was killed just then."""
     entries = [
         entry
         for entry in history.audit_entries
         if entry.event is AuditEvent.REQUEST_REFUSED and entry.outcome == "refused"
     ]
     unused = [entry.count for entry in entries]
-    kills_at = [process.stopped_at for process in history.processes if process.is_killed]
     # Each refusal takes the earliest entry that it can, which leaves the later entries for the later refusals.
     for message in _refused(history):
-        if any(message.sent_at - JOIN_S <= at <= message.failed_at + AUDIT_DELAY_S for at in kills_at):
+        involved = (process for process in history.processes if process is message.sender or _matches(message, process))
+        if any(message.sent_at <= process.killed_at <= message.failed_at + AUDIT_DELAY_S for process in involved):
             continue
         index = next((at for at, entry in enumerate(entries) if unused[at] and _records(entry, message)), None)
         if index is None:

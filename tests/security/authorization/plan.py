@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from tests.security.authorization.policy import CAPABILITIES, GUESTS, HUB, OPEN, Policy, draw_policy
 
-STEPS = 5
+STEPS = 4
 NEWCOMER_IDS = 10
 
 

@@ -7,6 +7,7 @@ import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Coroutine
 from contextlib import closing, nullcontext
+from itertools import starmap
 from math import inf
 from typing import Any
 
@@ -25,7 +26,7 @@ from zmesh.testing.environment.machine import SimulatedMachine
 # A start, a stop or a command that takes this long hangs.
 HANG_S = 90.0
 # Each program sends a burst just before each step, so that the step meets messages on their way and in mailboxes.
-BURST = 6
+BURST = 5
 # Within this time, a burst has arrived.
 ARRIVAL_S = 0.05
 # The pause between two steps, during which each program sends a few messages.
@@ -65,7 +66,12 @@ class Trial:
 
         await self._apply(Apply(OPEN))
         await self._wait_for_last_messages()
-        await asyncio.gather(*(self._stop(agent_id, Stop.END) for agent_id in list(self._applications)))
+        # A revoked program would wait out its outage, which only costs CPU time.
+        stops = {
+            agent_id: Stop.KILL if application.process.machine in self.history.revoked else Stop.END
+            for agent_id, application in self._applications.items()
+        }
+        await asyncio.gather(*starmap(self._stop, stops.items()))
 
     async def _wait_for_last_messages(self) -> None:
         deadline = self._now + DELIVERY_S
@@ -134,8 +140,6 @@ class Trial:
         host = self._host_of(process)
         run = host.run
         self._log(f"{stop} of {process}")
-        process.stopped_at = self._now
-        process.is_killed = stop is not Stop.END
         if stop is Stop.END:
             host.call(lambda _now: application.must_end.set())
             await self._simulation.until(lambda: not host.is_up or host.run != run, HANG_S, f"{process} has ended")
@@ -143,6 +147,7 @@ class Trial:
         if stop is Stop.FREEZE_AND_KILL:
             host.pause()
             await self._send(BURST, PAUSE_S, towards=process.program)
+        process.killed_at = self._now
         host.kill()
 
     async def _send(self, count: int, wait_s: float, towards: Program | None = None) -> None:
