@@ -1,0 +1,53 @@
+"""Seeds of the checker of authorization. ``python -m tests.security.authorization --seed N`` shows the steps of one."""
+
+import pytest
+
+from tests.security.authorization.__main__ import main
+from tests.security.authorization.plan import Apply, Kind, Replace, Revoke, Stop, draw_plan
+from tests.security.authorization.trial import record_history
+from zmesh.security.policy.enforcer import AccessControl
+
+BLOCK = 10
+# CI runs the seeds below this one, as tests/runner/standard.toml says.
+CI_END = 31
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(1, 200, BLOCK))
+def test_messages_keep_their_addresses_and_rights(first):
+    assert main(["--seed", str(first), "--seeds", str(BLOCK)]) == 0
+
+
+def test_the_seeds_of_ci_cover_every_feature():
+    plans = [draw_plan(seed) for seed in range(1, CI_END)]
+    steps = [step for plan in plans for step in plan.steps]
+    changes = [step for step in steps if isinstance(step, Apply)]
+    assert {kind for plan in plans for kind in plan.kinds} == set(Kind)
+    assert {step.stop for step in steps if isinstance(step, Replace)} == set(Stop)
+    assert any(isinstance(step, Revoke) for step in steps)
+    assert any(plan.ephemeral for plan in plans)
+    assert any(step.is_dry_run for step in changes)
+    assert any(step.cut_off for step in changes)
+    assert any(step.policy is None for step in changes)
+
+
+@pytest.mark.slow
+def test_a_seed_handles_and_refuses_messages_and_repeats_exactly():
+    def outcomes():
+        messages = record_history(draw_plan(3)).messages
+        return [(type(each.error).__name__, [delivery.at for delivery in each.deliveries]) for each in messages]
+
+    first = outcomes()
+    assert any(handled_at for _, handled_at in first)
+    assert any(error == "Refused" for error, _ in first)
+    assert outcomes() == first
+
+
+@pytest.mark.slow
+@pytest.mark.ablation
+def test_a_failure_says_how_to_repeat_it(monkeypatch, capsys):
+    monkeypatch.setattr(AccessControl, "audit_refusal", lambda *_: None)
+    assert main(["--seed", "3"]) == 1
+    output = capsys.readouterr().out
+    assert "a refusal is missing from the audit log" in output
+    assert "repeat it with: python -m tests.security.authorization --seed 3" in output
