@@ -696,7 +696,7 @@ class AgentManager:
         options = await self._options_after_discovery(partial(self.check_open, agent), to, options)
 
         # Find the node whose key encrypts the message. A durable message may also go to a node that is offline.
-        to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
+        to_agent = self.router.choose_by_id(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._homes.home_of(to_agent)
         if node_id is None and options.is_durable:
             node_id = self._registry.table.last_home_of(to_agent)

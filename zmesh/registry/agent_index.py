@@ -155,9 +155,18 @@ class AgentIndex:
         """The members of a queue, including those that take no work."""
         return [agent_id for agent_id, *_ in self._by_queue.get(queue, ())]
 
-    def members(self, queue: tuple[str, str], why_idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
-        """The members of a queue that are healthy and take work. If there are none, all members."""
-        members = self._by_queue.get(queue, ())
+    def members(
+        self,
+        queue: tuple[str, str],
+        why_idle: Callable[[str], str],
+        is_allowed: Callable[[str, int], object] | None = None,
+    ) -> list[tuple[int, str, int]]:
+        """The allowed members of a queue that are healthy and take work. If there are none, all allowed members."""
+        members = [
+            (agent_id, node_id, healthy, weight)
+            for agent_id, node_id, healthy, weight in self._by_queue.get(queue, ())
+            if is_allowed is None or is_allowed(node_id, agent_id)
+        ]
         ready = [
             (agent_id, node_id, weight)
             for agent_id, node_id, healthy, weight in members

@@ -286,12 +286,15 @@ class Registry:
         """Internal. Return a (topic pattern, queue name) pair for each queue group subscribed to topic ``group``."""
         return self.table.index.queues_of(group)
 
-    def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
+    def members(
+        self, queue: tuple[str, str], is_allowed: Callable[[str, int], object] | None = None
+    ) -> list[tuple[int, str, int]]:
         """Internal. Return a queue group's available agents, as sorted (agent id, node id, weight) tuples.
 
         If no agent is available, this falls back to all agents of the group. Those of leaving nodes come last.
+        An agent counts only if ``is_allowed(node id, agent id)`` is true.
         """
-        members = self.table.index.members(queue, self._why_idle)
+        members = self.table.index.members(queue, self._why_idle, is_allowed)
         staying = [
             (agent_id, node_id, weight) for agent_id, node_id, weight in members if not self.table.is_leaving(node_id)
         ]

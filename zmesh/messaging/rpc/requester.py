@@ -391,7 +391,7 @@ class Requester:
         earlier_error: UnknownAgent | None = None
         while True:
             try:
-                chosen = router.choose(to, self.agent_id, tried)
+                chosen = router.choose_by_id(to, self.agent_id, tried)
                 if chosen.limit and settings.waits_for_slot(to, chosen):
                     chosen, remaining_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, remaining_s, tried
@@ -406,7 +406,7 @@ class Requester:
             if settings.idempotent:
                 # ``HedgedRequest`` makes all further attempts, so only other requests repeat this loop.
                 plan = RequestPlan(settings.hedge_after_s)
-                choose = partial(router.choose, to, self.agent_id)
+                choose = partial(router.choose_by_id, to, self.agent_id)
                 ask = partial(self._ask_chosen, data, settings, on_progress)
                 return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:

@@ -315,7 +315,7 @@ class Stream:
         now = self._runtime.clock()
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
-            chosen = requester.router.choose(to, requester.agent_id, self._tried)
+            chosen = requester.router.choose_by_id(to, requester.agent_id, self._tried)
             if chosen.limit and self._settings.waits_for_slot(to, chosen):
                 left_s = self._followed.until - self._runtime.clock()
                 chosen, left_s = await requester.slot_requester.wait(

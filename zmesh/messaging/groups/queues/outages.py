@@ -19,6 +19,7 @@ from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageRepo
 from zmesh.messaging.protocol.kept_frames import MAX_ABSENCE_S
 from zmesh.registry.agent_index import MAX_CACHED_GROUPS
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.rules import Act
 
 
 class AbsentNode(Struct):
@@ -38,6 +39,7 @@ class Outages:
 
     def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc, resume_window_s: float) -> None:
         self._clock = plane.runtime.clock
+        self._access = plane.runtime.access
         self._requests = plane.requests
         self._registry = registry
         self._rpc = rpc
@@ -91,8 +93,13 @@ class Outages:
         return [node_id for node_id, node in self.absent.items() if queue in node.queues]
 
     def is_unreachable(self, queue: tuple[str, str]) -> bool:
-        """Whether a queue group has members, but only on nodes that are presumed dead."""
-        members = self._registry.members(queue)
+        """Whether a queue group has members that the policy allows, but only on nodes that are presumed dead."""
+        pattern, _ = queue
+
+        def is_allowed(node_id: str, _agent_id: int) -> bool:
+            return self._access.enforced is None or self._access.is_granted(node_id, Act.SUBSCRIBE, pattern)
+
+        members = self._registry.members(queue, is_allowed)
         if not members:
             return bool(self.absent_nodes_of(queue))
         return all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
