@@ -158,6 +158,9 @@ class AgentLocator(Protocol):
     def allowed_members(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
         """The members of a queue that may get these events of the outbox."""
 
+    def is_member(self, agent_id: int, group: str) -> bool:
+        """Whether an agent of this node has joined a group, or one of its queues."""
+
     def is_pattern_mismatch(self, received: StoredSpan) -> bool:
         """Whether these are events of a queue for a typed subscriber of this node that does not match their topic."""
 

@@ -77,6 +77,7 @@ NONE_COUNTED: Final = 0  # In place of a message's number, this says that no att
 FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
+NOT_SUBSCRIBED: Final = "the agent has not joined the group, which the mesh policy requires: call join_group"
 
 # Each span of a batch has a pair: (its sequence, the number of its first new message). The number is None if earlier
 # messages are missing.
@@ -478,7 +479,9 @@ class DurableInbox:
         """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
         if decision is None:
-            self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
+            stored = self.spans.by_row[span.row]
+            is_outside_group = stored.group and not self._locator.is_member(stored.to_agent, stored.group)
+            self._apply(self.machine.failed(now, span, NOT_SUBSCRIBED if is_outside_group else SENDER_UNKNOWN))
         else:
             self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
 

@@ -272,7 +272,8 @@ class Recipients:
     async def _make_plan(self, from_agent: int, group: str, nodes: list[str]) -> PublishPlan:
         """Find the receivers of a topic. Waits for other nodes' answers."""
         await self._load()
-        await self._known_members.learn_group(group, nodes)
+        # The topic forgets a subscription that has overtaken the news of its node's restart, until a plain event.
+        await self._known_members.learn_group(group, [*nodes, *self._groups.publisher.socket_subscribers(group)])
         await self._directory.keepers.learn()
         keys = self._known_members.keys_matching(group)
         choices = [*self._choices_for_members(from_agent, keys), *self._choices_for_queues(from_agent, group, keys)]

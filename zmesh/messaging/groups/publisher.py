@@ -562,6 +562,10 @@ class Publisher:
                 ended.append((node_id, group_of(name) or ""))
         return ended
 
+    def socket_subscribers(self, group: str) -> list[str]:
+        """The peers that have subscribed to a group on the socket, whether or not its topic still lists them."""
+        return self._granted.nodes_with(group)
+
     def disconnect(self, node_id: str) -> None:
         """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
         self._granted.forget(node_id)
@@ -874,6 +878,9 @@ class GrantedGroups:
 
     def forget(self, node_id: str) -> None:
         self._by_node.pop(node_id, None)
+
+    def nodes_with(self, group: str) -> list[str]:
+        return [node_id for node_id, groups in self._by_node.items() if group in groups]
 
     @property
     def is_over_limit(self) -> bool:
