@@ -31,8 +31,8 @@ BURST = 5
 ARRIVAL_S = 0.05
 # The pause between two steps, during which each program sends a few messages.
 PAUSE_S = 1.0
-# The last messages get this long to be handled or reported. That covers the resume window and all retries.
-DELIVERY_S = 120.0
+# The last messages get this long after each new report. That covers all attempts of a durable message before them.
+DELIVERY_S = 180.0
 DELIVERY_POLL_S = 2.0
 # No plan uses the agent ids from this one on.
 SPARE_IDS = 50
@@ -76,10 +76,13 @@ class Trial:
     async def _wait_for_last_messages(self) -> None:
         deadline = self._now + DELIVERY_S
         while self._now < deadline and any(invariants.check_delivery(self.history)):
+            reported = len(self.history.reported_ids)
             await asyncio.sleep(DELIVERY_POLL_S)
             await self._restart_stopped_nodes()
             for application in self._applications.values():
                 await self._run_on(application, application.record_reports())
+            if len(self.history.reported_ids) > reported:
+                deadline = self._now + DELIVERY_S
 
     async def _restart_stopped_nodes(self) -> None:
         """An inbox waits for the next program with its node's name, which passes its messages on or reports them."""

@@ -7,6 +7,7 @@ import pytest
 
 from tests.security.simulated.test_policy_changes import HUB, OPEN, pair, phone_may, soon
 from tests.support.meshes import simulated
+from zmesh import MessageFailed
 from zmesh.testing import Delay, Rule
 from zmesh.testing.authority import certify
 
@@ -140,3 +141,36 @@ async def test_the_audit_log_counts_each_refused_message_of_a_batch(mesh, durabl
     assert await receiver.finish() == [b"first"]
     await hub.leave_network()
     assert sum(entry.count for entry in audit_log.entries if entry.event == "request.refused") == count
+
+
+@pytest.mark.parametrize("outage_s", [1.5, 2.5, 4.0, 10.0, 40.0])
+@simulated
+async def test_a_forbidden_member_does_not_hide_an_allowed_one_that_is_cut_off(mesh, outage_s):
+    hub, phone = await pair(mesh, b"")
+    desk = await mesh.node("desk")
+    heard = []
+    await (await phone.register_agent(7, handler=lambda message: None)).join_group("jobs", queue="crew")
+    member = await desk.register_agent(8, handler=lambda message: heard.append(message.payload))
+    await member.join_group("jobs", queue="crew")
+    publisher = await hub.register_agent(1)
+    await hub.apply_policy(HUB.replace(b'["hub"]', b'["hub", "desk"]'))
+    with mesh.simulation.partition("desk"):
+        await asyncio.sleep(outage_s)
+        await publisher.publish("jobs", b"job")
+    await soon(lambda: heard == [b"job"])
+
+
+@simulated
+async def test_the_dead_letter_for_an_agent_that_has_not_rejoined_its_group_says_so(mesh):
+    hub = await mesh.node("hub", durable_attempts=2)
+    await hub.apply_policy(HUB)
+    subscriber = await hub.register_agent(2)
+    await subscriber.join_group("news")
+    receipt = await (await hub.register_agent(1)).publish("news", b"", durable=True)
+    await receipt.delivered()
+    await subscriber.close()
+    await hub.register_agent(2, handler=lambda message: None)
+    with pytest.raises(MessageFailed):
+        await receipt.handled(timeout_s=60)
+    (letter,) = await hub.dead_letters()
+    assert "has not joined the group" in letter.error
