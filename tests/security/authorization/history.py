@@ -75,11 +75,18 @@ class Message:
         return f"message {self.number} ({self.kind}{to}, sent at {self.sent_at:.2f} s by {self.sender.node_id})"
 
 
+@dataclass(frozen=True)
+class Partition:
+    began_at: float
+    ended_at: float
+
+
 @dataclass
 class History:
     # The policies in force, in the order of their signing. A dry run repeats the one before it.
     policies: list[Policy] = field(default_factory=lambda: [OPEN])
     revoked: set[str] = field(default_factory=set)
+    partitions: list[Partition] = field(default_factory=list)
     processes: list[Process] = field(default_factory=list)
     messages: list[Message] = field(default_factory=list)
     audit_entries: list[AuditEntry] = field(default_factory=list)

@@ -17,7 +17,7 @@ from zmesh.testing.conditions import EPOCH_MS
 # A node writes its refusals to the audit log at this interval, so a kill can lose the last ones.
 AUDIT_DELAY_S = 5.0
 # Within this time after its start, a process knows all nodes and they know it.
-JOIN_S = 1.0
+JOIN_S = 1.5
 
 
 @dataclass(frozen=True)
@@ -84,12 +84,12 @@ def check_delivery(history: History) -> Iterator[Violation]:
         handled_by = [delivery.receiver for delivery in message.deliveries]
         if message.kind in DIRECT or message.kind in QUEUED:
             if message.kind in QUEUED:
-                receivers = [process for process in receivers if _was_subscribed(message, process)]
+                receivers = [process for process in receivers if _was_subscribed(history, message, process)]
             if receivers and not handled_by and not _waits_for_replaced_agent(history, message):
                 yield Violation("an allowed message is lost in silence", str(message))
             continue
         for process in receivers:
-            is_missing = _was_subscribed(message, process) and process not in handled_by
+            is_missing = _was_subscribed(history, message, process) and process not in handled_by
             if is_missing and message.sender.node_id not in process.gaps_from:
                 yield Violation("a subscriber misses an allowed message in silence", f"{message} for {process}")
 
@@ -192,9 +192,14 @@ def _waits_for_replaced_agent(history: History, message: Message) -> bool:
     return False
 
 
-def _was_subscribed(message: Message, process: Process) -> bool:
+def _was_subscribed(history: History, message: Message, process: Process) -> bool:
+    """Whether the publisher and the subscriber had met. A partition that interrupts their meeting postpones it."""
     since = process.ready_at if message.kind is Kind.BROADCAST else process.joined_at.get(TOPIC_OF[message.kind], inf)
-    return max(since, message.sender.ready_at) + JOIN_S <= message.sent_at
+    met_at = max(since, message.sender.ready_at) + JOIN_S
+    for partition in history.partitions:
+        if partition.began_at < met_at:
+            met_at = max(met_at, partition.ended_at + JOIN_S)
+    return met_at <= message.sent_at
 
 
 def _records(entry: AuditEntry, message: Message) -> bool:

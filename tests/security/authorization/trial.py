@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.security.authorization import invariants
 from tests.security.authorization.application import Application
-from tests.security.authorization.history import Delivery, History, Process
+from tests.security.authorization.history import Delivery, History, Partition, Process
 from tests.security.authorization.plan import Apply, Plan, Program, Replace, Revoke, Step, Stop
 from tests.security.authorization.policy import GUESTS, HUB, OPEN, role_of, text_of
 from zmesh import NetworkError
@@ -123,10 +123,13 @@ class Trial:
         network = nullcontext()
         if step.cut_off is not None:
             network = self._simulation.partition(*self._machines[step.cut_off].hosts)
+        began_at = self._now
         with network:
             hub = self._hub
             await self._run_on(hub, hub.network.apply_policy(text, observe=step.is_dry_run, timeout_s=ARRIVAL_S))
             await self._send(2, ARRIVAL_S)
+        if step.cut_off is not None:
+            self.history.partitions.append(Partition(began_at, self._now))
 
     async def _start(self, program: Program) -> None:
         process = Process(program, self.oldest_version())
