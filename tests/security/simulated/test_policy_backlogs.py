@@ -7,7 +7,7 @@ import pytest
 
 from tests.security.simulated.test_policy_changes import HUB, OPEN, pair, phone_may, soon
 from tests.support.meshes import simulated
-from zmesh import MessageFailed
+from zmesh import Capability, MessageFailed
 from zmesh.testing import Delay, Rule
 from zmesh.testing.authority import certify
 
@@ -174,3 +174,20 @@ async def test_the_dead_letter_for_an_agent_that_has_not_rejoined_its_group_says
         await receipt.handled(timeout_s=60)
     (letter,) = await hub.dead_letters()
     assert "has not joined the group" in letter.error
+
+
+@pytest.mark.parametrize("to", [1, Capability("work")], ids=["id", "capability"])
+@simulated
+async def test_an_allowed_durable_message_that_arrives_during_its_agents_restart_is_handled(mesh, to):
+    hub, phone = await pair(mesh, phone_may('may.ask = ["work"]'))
+    heard = []
+    worker = await hub.register_agent(1, ["work"], lambda message: None)
+    sender = await phone.register_agent(7)
+    await (await sender.send(to, b"first", durable=True, wait_for_ready=True)).handled()
+    with mesh.simulation.rules(Rule(delay=Delay.fixed(0.2))):
+        receipt = await sender.send(to, b"second", durable=True)
+        await worker.close()
+        await asyncio.sleep(1.0)
+    await hub.register_agent(1, ["work"], lambda message: heard.append(message.payload))
+    await receipt.handled(timeout_s=30)
+    assert (heard, await hub.dead_letters()) == ([b"second"], [])

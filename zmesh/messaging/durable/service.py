@@ -88,7 +88,8 @@ from zmesh.messaging.validation import SendOptions, check_destination, checked_l
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.security.policy.rules import subscription_act
+from zmesh.security.policy.enforcer import NOBODY
+from zmesh.security.policy.rules import Act, subscription_act
 from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.topics")
@@ -482,7 +483,24 @@ class DurableMessages:
             self._await_move(arrived)
         else:
             waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
+            refused = [*refused, *self._absent_receivers(arrived.node_id, batch)]
             inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s, arrived.certificate)
+
+    def _absent_receivers(self, node_id: str, batch: DurableBatch) -> list[int]:
+        """The agents of a batch that are not here, if the sender's right depends on their capabilities.
+
+        The policy would refuse their messages, although it may allow them once the agent is back. So the sender keeps
+        them. Storing them here would let a restricted sender fill the inbox.
+        """
+        access = self._runtime.access
+        own = self._runtime.node_id
+        if access.enforced is None or node_id == own or not access.may_on_some_target(node_id, Act.ASK):
+            return []
+        present = self._registry.agents_of(own)
+        absent = [
+            each.to_agent for each in batch.spans or batch.messages if each.to_agent not in present and not each.group
+        ]
+        return [agent_id for agent_id in absent if not access.would_admit(node_id, NOBODY, own, agent_id, group="")]
 
     def has_room(self, batch: DurableBatch) -> bool:
         """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
