@@ -6,12 +6,11 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, parse_listen
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.tasks import Tasks, race
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import KeystoreError, NetworkError
@@ -19,6 +18,7 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.revival.coverage import stranded_nodes
+from zmesh.node.revival.first_reads import RECOVERY_POLL_S, FirstReads, ReadState
 from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.node.revival.problems import SiblingProblems
 from zmesh.node.revival.siblings import Attempts, Sibling, Siblings
@@ -32,29 +32,26 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("zmesh.node")
 
-# The directories are read at the first interval while a reader may be waiting, and at the second during a revival.
-RECOVERY_POLL_S: Final = 0.05
+# The directories are read at this interval during a revival.
 REVIVAL_POLL_S: Final = 0.2
 # Otherwise they are read after this many idle intervals. A command may replay a stopped node's dead letters, and a
 # short program may end before it has met this node.
 IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
-# A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
-RECOVERY_S: Final = 30.0
-# A start stops waiting if silent peers keep the revivals from beginning for this long. First reads continue to wait.
-SILENT_PEERS_S: Final = 3.0
-# First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
-SIBLING_WAIT_S: Final = 3.0
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
-# At most this many stranded nodes hand over their state at a time, because each loads all of it.
-MAX_HANDING_OVER: Final = 4
+# At most this many stopped nodes run at a time, because each has threads, loads its state, and connects to all others.
+# The replicas that a majority needs are exempt. The placement limits their number.
+MAX_RUNS: Final = 3
+# While other nodes wait for their turn, a node that is still needed stops after this time, and runs again later.
+TURN_S: Final = 5.0
 
 
 class _Run(NamedTuple):
     revival: Revival
     task: asyncio.Task[None]
     stays_until: float
+    turn_ends_at: float
 
 
 class Reviver:
@@ -95,35 +92,41 @@ class Reviver:
         self._initial_sync = initial_sync
         self._weak = weak
         self._durable = durable
-        self._siblings = Siblings(machine, runtime.node_id, None if config.client else groups, runtime.clock)
-        self._problems = SiblingProblems(runtime.incidents)
         self._checks = Tasks(runtime.incidents)
+        directory = None if config.client else groups
+        self._siblings = Siblings(machine, runtime.node_id, directory, runtime.clock, self._checks)
+        self._problems = SiblingProblems(runtime.incidents)
         self._runs: dict[str, _Run] = {}
-        self._scan_at = inf
-        # While reads wait for the state of stopped nodes, this is their deadline.
-        self._recovery_ends_at = inf
-        self._sibling_wait_ends_at = 0.0
-        self._must_refresh = False
-        # Whether the mesh has the state of the nodes that had stopped before this one started.
-        self._has_recovered = False
-        self.program_may_start = asyncio.Event()
-        self._peers_due_at = runtime.clock() + runtime.with_min_wait(SILENT_PEERS_S)
+        self._is_stopping = False
+        self.first_reads = FirstReads(self._siblings, self._runs, own_record, runtime, registry, initial_sync, weak)
         # A supervisor sets this, to tell whether one of its workers is about to take a name.
         self.is_reserved: Callable[[str], bool] = lambda _name: False
         if not config.client:
             durable.machine = self._siblings
         weak.replicator.on_placement.append(self._mesh_changed)
+        weak.on_open.append(self._siblings.check_soon)
         registry.table.on_change.append(self._member_changed)
-        self._hold_reads()
 
     def start(self) -> None:
         self._checks.supervise("revival of stopped nodes", self._check_forever)
+
+    async def begin_stop(self) -> None:
+        """Revive no more nodes, except for deferred state, which the program's last handlers may still read."""
+        self._is_stopping = True
+        if not self._own_record.current.has_deferred_state:
+            await self.close()
+
+    async def finish_stop(self, timeout_s: float) -> None:
+        """Complete the hand-over of deferred state if that is needed, because a peer may be waiting for it."""
+        if self._own_record.current.has_deferred_state and self.first_reads.is_state_needed:
+            await race(self._weak.wait_for_deferred_state(), asyncio.sleep(timeout_s))
+        await self.close()
 
     async def close(self) -> None:
         """Let the revived nodes leave, and revive no more. This may be called again."""
         self._stop_watching()
         await self._checks.close()
-        self._release_reads()
+        self.first_reads.release()
         for run in self._runs.values():
             run.revival.must_stop = True
         if self._runs:
@@ -144,7 +147,7 @@ class Reviver:
         needed = set() if self._config.client else self._weak.shard_map.needed_other_names()
         if needed != self._siblings.needed_other_names:
             self._siblings.needed_other_names = needed
-            self._scan_soon()
+            self._siblings.scan_soon()
 
     def _member_changed(self, name: str) -> None:
         self._mesh_changed()
@@ -158,16 +161,12 @@ class Reviver:
             siblings.running.remove(name)
             # The sibling may have left before it could hand its state to this node.
             if node.has_left:
-                self._hold_reads()
-            self._scan_soon()
+                self.first_reads.hold()
+            siblings.scan_soon()
 
     def _is_running(self, name: str) -> bool:
         node = self._table.nodes.get(name)
         return node is not None and self._table.is_present(name) and not node.record.is_revived
-
-    def _scan_soon(self) -> None:
-        self._scan_at = 0.0
-        self._siblings.changed.set()
 
     async def _check_forever(self) -> None:
         try:
@@ -179,29 +178,27 @@ class Reviver:
                 self._checks.spawn(self._share_own_writes())
             while not self._is_finished():
                 self._update_other_names()
-                self._siblings.changed.clear()
-                while self._clock() >= self._scan_at:
-                    self._scan_at = inf
-                    await self._siblings.scan()
+                await self._siblings.scan_if_due()
                 await self._check()
-                self._scan_at = min(self._scan_at, self._next_scan_at())
-                try:
-                    async with asyncio.timeout(self._scan_at - self._clock()):
-                        await self._siblings.changed.wait()
-                except TimeoutError:
-                    self._scan_at = 0.0
+                await self._siblings.wait_for_change(self._next_scan_at())
             self._stop_watching()
         finally:
-            self._release_reads()
+            self.first_reads.release()
+
+    async def _share_own_writes(self) -> None:
+        await self._weak.share_stored_writes(self.first_reads.meet_siblings)
+        self._own_record.change(has_unshared_writes=False)
 
     def _is_finished(self) -> bool:
-        return self._config.client and not (self._runs or self._must_refresh or self._find_stranded())
+        is_recovering = self.first_reads.state is ReadState.RECOVERING
+        return self._config.client and not (self._runs or is_recovering or self._find_stranded())
 
     def _next_scan_at(self) -> float:
         now = self._clock()
-        if self._recovery_ends_at < inf:
+        if self.first_reads.state in (ReadState.CHECKING, ReadState.RECOVERING):
             return now + RECOVERY_POLL_S
-        if self._runs or self._is_needed_name_locked():
+        awaits_mesh = bool(self._siblings.absent) and not self._initial_sync.is_complete()
+        if self._runs or awaits_mesh or self._is_needed_name_locked():
             return now + REVIVAL_POLL_S
         intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
         return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
@@ -215,23 +212,18 @@ class Reviver:
 
     async def _check(self) -> None:
         absent = self._siblings.absent
-        if any(each.is_on_machine and each.directory.has_state for each in absent.values()):
+        is_state_needed = self.first_reads.is_state_needed
+        if is_state_needed and any(each.is_on_machine and each.directory.has_state for each in absent.values()):
             self._weak.open_soon()  # Only an open store knows whether a shard needs a stopped node.
         stranded = self._find_stranded()
-        for name, run in self._runs.items():
-            self._steer(run, absent.get(name))
         # A node that has not met the mesh knows neither who has the state, nor which receivers are present.
+        is_any_waiting = False
         if absent and self._initial_sync.is_complete():
-            for name, sibling in absent.items():
-                if name not in self._runs and sibling.directory.use is NameUse.FREE:
-                    self._revive_if_needed(sibling, is_stranded=name in stranded)
-        elif absent:
-            self._scan_at = min(self._scan_at, self._clock() + REVIVAL_POLL_S)
-            if self._clock() >= self._peers_due_at:
-                self.program_may_start.set()
+            is_any_waiting = self._revive_needed(set(stranded) if is_state_needed else set())
+        for name, run in self._runs.items():
+            self._steer(run, absent.get(name), must_make_room=is_any_waiting)
         self._problems.update(self._clock(), absent, self.is_reserved)
-        if self._recovery_ends_at < inf:
-            await self._end_recovery_if_done([name for name in stranded if self._is_worth_waiting_for(absent[name])])
+        await self.first_reads.update(stranded)
 
     def _find_stranded(self) -> list[str]:
         with_state = {name: each for name, each in self._siblings.absent.items() if each.directory.has_state}
@@ -256,7 +248,7 @@ class Reviver:
         summary = sibling.summary
         if revival is not None and revival.summary is not None:
             summary = revival.summary
-        if summary is None or not sibling.delivers or self.is_reserved(name):
+        if summary is None or not sibling.delivers or self._is_stopping or self.is_reserved(name):
             return False
         return self._durable.can_progress(name, summary)
 
@@ -271,29 +263,43 @@ class Reviver:
 
     # -- running them --------------------------------------------------------------------------------------------------
 
-    def _revive_if_needed(self, sibling: Sibling, *, is_stranded: bool) -> None:
+    def _revive_needed(self, stranded: set[str]) -> bool:
+        """Start the needed nodes for which there is room, and return whether others must wait."""
+        waiting = []
+        for name, sibling in self._siblings.absent.items():
+            if name in self._runs or sibling.directory.use is not NameUse.FREE:
+                continue
+            has_shards = self._is_needed_for_majority(sibling)
+            is_urgent = has_shards or self._has_deliverable_messages(sibling) or self._has_awaited_write(sibling)
+            if not (is_urgent or name in stranded):
+                sibling.revivals = Attempts()
+            elif self._clock() < sibling.revivals.retry_at:
+                continue
+            elif has_shards:
+                self._start_run(sibling)
+            elif is_urgent or self._weak.shard_map.nodes.find_candidates():
+                waiting.append(sibling)
+        # The nodes take turns. Among equals, those come first for which readers are waiting.
+        waiting.sort(key=lambda sibling: (sibling.turns, sibling.directory.name not in stranded))
+        room = max(0, MAX_RUNS - sum(not run.revival.must_move_shards for run in self._runs.values()))
+        for sibling in waiting[:room]:
+            self._start_run(sibling)
+        return len(waiting) > room
+
+    def _start_run(self, sibling: Sibling) -> None:
         directory = sibling.directory
+        now = self._clock()
+        sibling.turns += 1
         has_messages = self._has_deliverable_messages(sibling)
         has_shards = self._is_needed_for_majority(sibling)
-        is_urgent = has_messages or has_shards or self._has_awaited_write(sibling)
-        if not (is_urgent or is_stranded):
-            sibling.revivals = Attempts()
-            return
-        now = self._clock()
-        if now < sibling.revivals.retry_at or not (is_urgent or self._may_hand_over()):
-            return
         revival = Revival(directory.name, self._config_for(directory.name), has_messages, must_move_shards=has_shards)
-        if not self._initial_sync.ended_without_timeout():
+        if not (has_messages or has_shards) or not self._initial_sync.ended_without_timeout():
             revival.responsive_peers = tuple(each.node_id for each in self._registry.records_up() if not each.client)
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
         was_killed = directory.has_state and directory.holders is None
-        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
+        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now, now + TURN_S)
         if self._config.client:
-            self._hold_reads()  # Its first read may have been waiting for the node that has just appeared.
-
-    def _may_hand_over(self) -> bool:
-        busy = [run for run in self._runs.values() if not run.revival.has_handed_over]
-        return len(busy) < MAX_HANDING_OVER and bool(self._weak.shard_map.nodes.find_candidates())
+            self.first_reads.hold()  # Its first read may have been waiting for the node that has just appeared.
 
     def _config_for(self, name: str) -> NetworkConfig:
         """A revived node finds the mesh through this node, and leaves the usual ports to programs."""
@@ -319,15 +325,15 @@ class Reviver:
         except Exception as error:  # noqa: BLE001 - damaged files can cause any error, and it is reported
             sibling.revivals.add(self._clock(), str(error) if isinstance(error, NetworkError) else repr(error))
         else:
-            if has_run:
+            if has_run and not revival.has_used_its_turn:
                 sibling.revivals.add(self._clock())
         finally:
             revival.must_stop = True
             del self._runs[revival.name]
             self._problems.forward(revival)
-            self._scan_soon()
+            self._siblings.scan_soon()
 
-    def _steer(self, run: _Run, sibling: Sibling | None) -> None:
+    def _steer(self, run: _Run, sibling: Sibling | None, *, must_make_room: bool) -> None:
         """Tell a revived node what else to do, or to stop."""
         revival = run.revival
         self._problems.forward(revival)
@@ -339,86 +345,15 @@ class Reviver:
             revival.must_move_shards = True
         if not revival.has_handed_over:
             return
+        now = self._clock()
         if self._has_deliverable_messages(sibling, revival):
             # A node that runs without its journal stops, and is revived again with it.
             is_needed = revival.has_journal
         else:
-            is_needed = has_shards or self._has_awaited_write(sibling) or self._clock() < run.stays_until
+            may_stay = now < run.stays_until and not must_make_room
+            is_needed = has_shards or self._has_awaited_write(sibling) or may_stay
         if not is_needed:
             revival.must_stop = True
-
-    # -- keeping readers from old values -------------------------------------------------------------------------------
-
-    async def _share_own_writes(self) -> None:
-        await self._weak.share_stored_writes(self._meet_siblings)
-        self._own_record.change(has_unshared_writes=False)
-
-    async def _meet_siblings(self) -> None:
-        """Wait for the nodes that start together with this one, because they may become replicas."""
-        await self._initial_sync.wait_until_complete()
-        while self._clock() < self._sibling_wait_ends_at and self._is_any_unlisted():  # noqa: ASYNC110 - scans find it
-            await asyncio.sleep(RECOVERY_POLL_S)
-
-    def _hold_reads(self) -> None:
-        self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
-        self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        self._weak.hold_first_reads(also_of_clients=not self._has_recovered)
-
-    def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
-        has_receiver = not self._initial_sync.is_complete() or bool(self._weak.shard_map.nodes.find_candidates())
-        return has_receiver and not stranded.revivals.count
-
-    async def _end_recovery_if_done(self, stranded: list[str]) -> None:
-        if self._clock() >= self._recovery_ends_at:
-            for name in stranded:
-                logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
-            self._release_reads()
-            return
-        if stranded:
-            self._must_refresh = True
-            return
-        # A store that is still opening has no copies to refresh yet.
-        is_waiting = self._awaits_running_sibling() or (self._must_refresh and self._weak.is_opening)
-        if self._must_refresh and not is_waiting:
-            await self._weak.refresh_observed_copies()
-        self._must_refresh = is_waiting
-        self._end_start()
-        is_scan_due = self._scan_at == 0.0
-        if not (is_waiting or is_scan_due):
-            self._release_reads()
-
-    def _awaits_running_sibling(self) -> bool:
-        """Whether a sibling that is starting or ending may have state that the replicas lack."""
-        if self._weak.is_opening:
-            # The siblings need as long as this node to find the replicas.
-            self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        running = filter(None, map(self._table.nodes.get, self._siblings.running))
-        is_any_sharing = any(node.record.has_unshared_writes for node in running)
-        return self._clock() < self._sibling_wait_ends_at and (is_any_sharing or self._is_any_unlisted())
-
-    def _is_any_unlisted(self) -> bool:
-        """Whether a process has the name of a sibling with state, although the registry does not list that process."""
-        for name, sibling in self._siblings.absent.items():
-            node = self._table.nodes.get(name)
-            use = sibling.directory.use
-            is_unlisted = node is None or node.has_left or (node.record.is_revived and self._is_recalled(sibling))
-            if is_unlisted and use is not NameUse.FREE and sibling.directory.has_state:
-                return True
-        return False
-
-    def _is_recalled(self, revived: Sibling) -> bool:
-        """Whether a program has taken a revived node's name, or may be taking it before the state is handed over."""
-        directory = revived.directory
-        has_holders = directory.holders is not None and all(directory.holders)
-        return directory.use is NameUse.RUNNING or not (has_holders or directory.name in self._runs)
-
-    def _end_start(self) -> None:
-        self._siblings.includes_whole_home = False
-        self._has_recovered = True
-        self.program_may_start.set()
-
-    def _release_reads(self) -> None:
-        self._end_start()
-        self._recovery_ends_at = inf
-        self._must_refresh = False
-        self._weak.release_first_reads()
+        elif must_make_room and now >= run.turn_ends_at and not has_shards:
+            revival.has_used_its_turn = True
+            revival.must_stop = True
