@@ -36,6 +36,10 @@ may.offer = ["plan"]
 capabilities = ["plan"]
 may.send-to = ["everyone"]
 may.publish-to = ["jobs", "alarms"]
+
+[here]
+nodes = ["here"]
+may.subscribe-to = [">"]
 """
 )
 SHARE = 10
