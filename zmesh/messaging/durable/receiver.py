@@ -77,6 +77,7 @@ NONE_COUNTED: Final = 0  # In place of a message's number, this says that no att
 FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
+NOT_SUBSCRIBED: Final = "the agent has not joined the group, which the mesh policy requires: call join_group"
 
 # Each span of a batch has a pair: (its sequence, the number of its first new message). The number is None if earlier
 # messages are missing.
@@ -478,7 +479,9 @@ class DurableInbox:
         """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
         if decision is None:
-            self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
+            stored = self.spans.by_row[span.row]
+            is_outside_group = stored.group and not self._locator.is_member(stored.to_agent, stored.group)
+            self._apply(self.machine.failed(now, span, NOT_SUBSCRIBED if is_outside_group else SENDER_UNKNOWN))
         else:
             stored = self.spans.by_row[span.row]
             self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
@@ -983,6 +986,10 @@ class InboxPolicy:
             for sender in dict.fromkeys(senders)
         }
         decision = decisions[senders[0]]
+        # Waiting for an unlisted sender's record is pointless if its whole machine lacks the right.
+        is_unlisted = decision is None and not certificate
+        if is_unlisted and not self._runtime.access.may_any_agent_send(node_id, stored.to_agent, stored.group):
+            return span, False
         if all(other is decision for other in decisions.values()):
             return span, decision
         prefix_length = next(index for index, sender in enumerate(senders) if decisions[sender] is not decision)
@@ -1022,6 +1029,9 @@ class InboxPolicy:
         if self._is_unproven(stored):
             access.count_refusal(stored.sender_node, what, span.length, cause=RefusalCause.UNPROVEN)
             return f"{stored.sender_node} forwarded the message without its sender's valid signature"
+        # The rules count a refusal each time that they are asked, and were asked once for the whole span.
+        for number in range(span.first + 1, span.last + 1):
+            self.check(span._replace(first=number, last=number))
         sender = stored.senders[span.first - stored.first]
         return access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
 
