@@ -172,7 +172,7 @@ class AgentManager:
 
         # Create the components that all agents share: for load balancing, requests, groups and health checks.
         loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
-        self.router = Router(runtime, plane.links, registry, self.local, loads)
+        self.router = Router(runtime, plane.links, registry, self.local, loads, plane.mailboxes)
         self.slot_requester = SlotRequester(plane, registry, self.router)
         self.slot_server = SlotServer(plane)
         self.requests = plane.requests

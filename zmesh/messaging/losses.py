@@ -158,11 +158,20 @@ class Losses:
         to_agent: int,
         detail: str = "",
         from_node: str | None = None,
+        remedy: str = "",
     ) -> None:
         """Record a durable message that will not be handled."""
         # A durable message is known by its id alone, so it has no session prefix or number.
         self.record(
-            cause, "", 0, detail=detail, from_node=from_node, from_agent=from_agent, to_agent=to_agent, ids=[message_id]
+            cause,
+            "",
+            0,
+            detail=detail,
+            from_node=from_node,
+            from_agent=from_agent,
+            to_agent=to_agent,
+            ids=[message_id],
+            remedy=remedy,
         )
 
 

@@ -102,6 +102,19 @@ async def crash_while_idle(node):
 # -- stored at the sender ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("to", [BILLING, ON_LEDGER], ids=["capability", "node"])
+@unhurried
+async def test_why_does_not_take_a_waiting_message_for_handled_because_a_later_one_was(mesh, to):
+    sender, ledger, kiosk, _ = await office(mesh, to)
+    ledger.host.power_off()
+    receipts = await sender.send(to, range(3), durable=True)
+    other = await Clerk().register(kiosk)
+    receipts += await sender.send(CLERK, [3], durable=True)
+    await other.expect(mesh, [3], within_s=60.0)
+    explanations = [await sender.node.call(sender.node.network.why, each.message_id) for each in receipts]
+    assert [explanation.state for explanation in explanations] == ["queued", "queued", "queued", "handled"]
+
+
 @pytest.mark.parametrize(("count", "size"), [(2, 0), (50, 0), (20, 100_000)])
 @pytest.mark.parametrize("to", [BILLING, ON_LEDGER, QUEUE], ids=["capability", "node", "queue"])
 @unhurried

@@ -15,7 +15,7 @@ BOUNDED = {
     *("RulingExchange.digests", "_KnownMachines._recorded", "SelfState.seeds"),  # by a fixed limit
     "GroupRequests._disconnected_at",  # pruned when the next node is lost
     "MeshInventory._issuers_to_fetch",  # a late notice stays until the next exchange
-    "_HomeScan.storage_by_node",  # mirrors the home directory
+    "_StorageByNode._storages",  # mirrors the home directory
 }
 
 

@@ -439,3 +439,15 @@ async def test_revoked_machine_still_handles_its_own_messages(mesh):
     await mesh.until(lambda: laptop.incidents("revoked"), 10.0)
     door.is_free = True
     await expect(mesh, door, range(5))
+
+
+@unhurried
+async def test_the_warning_names_the_dead_letters_instead_of_the_policy(mesh, caplog):
+    hub, desk, laptop = await office(mesh)
+    door = Door()
+    door.is_broken = True
+    await door.install(desk)
+    await send(laptop, [1])
+    await revoke(hub)
+    await mesh.until(lambda: "zmesh dead-letters list' shows" in caplog.text, 30.0)
+    assert "zmesh policy explain" not in caplog.text

@@ -69,6 +69,10 @@ async def apply_policy(node, policy):
     await node.apply_policy(policy)
 
 
+def knows_three_hosts(node):
+    return sum(bool(record.replicas) for record in node.registry.records_up()) == 3
+
+
 async def all_store_shards(*nodes):
     def is_settled(node):
         epoch = node_of(node).state_host.weak.shard_map.epoch
@@ -196,11 +200,15 @@ async def test_the_replica_returns_to_its_owner(home):
 
 
 @in_loop
-async def test_a_voter_that_is_not_needed_for_the_majority_stays_stopped(home):
+async def test_a_voter_that_is_not_needed_for_the_majority_stays_stopped(home, monkeypatch):
+    # On a busy machine, an election can take so long that all replicas are started.
+    monkeypatch.setattr("zmesh.state.strong.hosting.LEADERLESS_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         a, b, c = [await mesh.node(name) for name in "abc"]
         await advance(a, 0)
-        await three_vote(a)
+        for node in a, b, c:
+            await three_vote(node)
+            await until(partial(knows_three_hosts, node), "the node knows where the voters run")
         await a.leave_network()
         await advance(b, 1)
         await advance(c, 2)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from math import inf
@@ -77,6 +78,7 @@ NONE_COUNTED: Final = 0  # In place of a message's number, this says that no att
 FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
+REVOKED_REMEDY: Final = "the message is a dead letter now, which 'zmesh dead-letters list' shows"
 NOT_SUBSCRIBED: Final = "the agent has not joined the group, which the mesh policy requires: call join_group"
 
 # Each span of a batch has a pair: (its sequence, the number of its first new message). The number is None if earlier
@@ -222,6 +224,9 @@ class DurableInbox:
         first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
         for stored in new_spans:
             stored.from_certificate = certificate
+            if stored.first > stored.follows + 1:
+                key = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
+                self.moved.skipped.append((key, range(stored.follows + 1, stored.first)))
             if stored.expires_ms:
                 stored.expires_ms -= round(1000 * waited_s)
                 start_ttl(stored, self._runtime)
@@ -561,11 +566,11 @@ class DurableInbox:
         self._refused_on_arrival.pop(span.row, None)
         stored = self.spans.by_row[span.row]
         text = self._policy.report_refusal(span, stored)
-        self._losses.record(LossCause.REFUSED, span, text)
-        self._tell_sender(span, LossCause.REFUSED, text)
-        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
         revocation = self._policy.revocation_of(stored)
         revoked_ms = None if revocation is None else revocation.at_ms
+        self._losses.record(LossCause.REFUSED, span, text, "" if revocation is None else REVOKED_REMEDY)
+        self._tell_sender(span, LossCause.REFUSED, text)
+        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
@@ -813,10 +818,11 @@ class DurableInbox:
         """The last stored number of a message's sequence, at this process's start and now.
 
         ``prefix`` is the first part of the message's id: its producer id, or with earlier versions the beginning of its
-        journal's id.
+        journal's id. Both numbers are 0 if the message has never been here.
         """
         for key in map(SequenceKey._make, self.table.last_numbers):
-            if (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key):
+            is_candidate = (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key)
+            if is_candidate and not self.moved.was_skipped(key, number):
                 producer_id = self.table.history_of(*key).at(number)
                 if prefix in (key.journal_id[:6].hex(), f"{producer_id:012x}"):
                     return self.table.last_at_start(key), self.machine.last(key)
@@ -1043,7 +1049,7 @@ class InboxLosses:
         self._runtime = runtime
         self._spans = spans
 
-    def record(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
+    def record(self, cause: LossCause, span: ReceivedSpan, detail: str, remedy: str = "") -> None:
         stored = self._spans.by_row[span.row]
         senders = stored.senders[span.first - stored.first :]
         for message_id, from_agent in zip(self._spans.ids_of(span), senders, strict=False):
@@ -1054,6 +1060,7 @@ class InboxLosses:
                 to_agent=stored.to_agent,
                 from_node=stored.sender_node,
                 detail=detail,
+                remedy=remedy,
             )
 
     def report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
@@ -1133,6 +1140,11 @@ class MovedMessages:
     def __init__(self) -> None:
         # Maps a message's id to the agent that has handled it, or to ``NOT_HANDLED``.
         self.handled_by: BoundedTable[str, int] = BoundedTable(MAX_OUTCOMES)
+        # The senders have left these numbers out, because the messages went elsewhere, expired, or still wait there.
+        self.skipped: deque[tuple[SequenceKey, range]] = deque(maxlen=MAX_OUTCOMES)
+
+    def was_skipped(self, sequence: SequenceKey, number: int) -> bool:
+        return any(key == sequence and number in numbers for key, numbers in self.skipped)
 
     def applies_to(self, stored: StoredSpan) -> bool:
         """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""

@@ -391,7 +391,10 @@ class Requester:
         earlier_error: UnknownAgent | None = None
         while True:
             try:
-                chosen = router.choose_by_id(to, self.agent_id, tried)
+                # This inlines ``choose_by_id``, which saves each request three calls.
+                chosen = router.choose(to, self.agent_id, tried)
+                if chosen.agent_id in router.own_agents:
+                    chosen = router.avoid_local_id(chosen, to, self.agent_id, tried)
                 if chosen.limit and settings.waits_for_slot(to, chosen):
                     chosen, remaining_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, remaining_s, tried

@@ -719,7 +719,7 @@ class AccessControl:
         else:
             remedy += f", or only {line_for(Act.WATCH, topic)} without that option"
         return (
-            f"the mesh policy does not allow {machine_of(self._own_node_id)} to subscribe {topic} with "
+            f"the mesh policy does not allow {machine_of(self._own_node_id)} to {Act.SUBSCRIBE} {topic} with "
             f"overflow=Overflow.BLOCK, which makes publishers wait: {remedy}"
         )
 
