@@ -619,13 +619,20 @@ class Node:
         if not self.config.client and identity.certificate:
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:
-            # This import is deferred, so that clients start faster.
-            from zmesh.node.files.redaction import StoppedNodeCleaner
+            self._tasks.spawn(self._start_cleaner(self.home.directory))
 
-            cleaner = StoppedNodeCleaner(
-                identity.node_id, self.home.directory, self.state_host, self.access, self._roles_of, self._incidents
-            )
-            self._tasks.supervise("cleanup of stopped nodes' files", cleaner.run)
+    async def _start_cleaner(self, directory: Path) -> None:
+        """Once a policy is enforced, remove what it forbids from the files of stopped nodes."""
+        has_changed = asyncio.Event()
+        self.access.on_policy.append(has_changed.set)
+        while self.access.enforced is None:
+            await has_changed.wait()
+            has_changed.clear()
+        from zmesh.node.files.redaction import StoppedNodeCleaner
+
+        node_id = self.home.identity.node_id
+        cleaner = StoppedNodeCleaner(node_id, directory, self.state_host, self.access, self._roles_of, self._incidents)
+        self._tasks.supervise("cleanup of stopped nodes' files", cleaner.run)
 
     async def _watch_disk(self) -> None:
         directory = str(self.config.home)
