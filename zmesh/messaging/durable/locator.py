@@ -85,7 +85,9 @@ HELD: Final = address_of("")
 
 def waiting_id(address: Address) -> int:
     """The id under which messages wait in the outbox while no agent matches their address."""
-    return address_of(msgspec.json.encode(address).decode() if isinstance(address, Pin) else address)
+    if isinstance(address, Pin):
+        return address_of(msgspec.json.encode(address).decode())
+    return address_of(address)
 
 
 def receiver_of(stored: StoredSpan) -> int:

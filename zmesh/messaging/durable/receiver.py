@@ -486,7 +486,8 @@ class DurableInbox:
         if decision is None:
             stored = self.spans.by_row[span.row]
             is_outside_group = stored.group and not self._locator.is_member(stored.to_agent, stored.group)
-            self._apply(self.machine.failed(now, span, NOT_SUBSCRIBED if is_outside_group else SENDER_UNKNOWN))
+            error = NOT_SUBSCRIBED if is_outside_group else SENDER_UNKNOWN
+            self._apply(self.machine.failed(now, span, error))
         else:
             stored = self.spans.by_row[span.row]
             self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
@@ -568,7 +569,8 @@ class DurableInbox:
         text = self._policy.report_refusal(span, stored)
         revocation = self._policy.revocation_of(stored)
         revoked_ms = None if revocation is None else revocation.at_ms
-        self._losses.record(LossCause.REFUSED, span, text, "" if revocation is None else REVOKED_REMEDY)
+        remedy = "" if revocation is None else REVOKED_REMEDY
+        self._losses.record(LossCause.REFUSED, span, text, remedy)
         self._tell_sender(span, LossCause.REFUSED, text)
         self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))

@@ -314,7 +314,8 @@ class Reviver:
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
         has_left = directory.holders is not None or directory.name in self._siblings.old_version_left_at
         was_killed = directory.has_state and not has_left
-        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now, now + TURN_S)
+        stays_until = now + AFTER_KILL_S if was_killed else now
+        self._runs[directory.name] = _Run(revival, task, stays_until, now + TURN_S)
         if self._config.client:
             self.first_reads.hold()  # Its first read may have been waiting for the node that has just appeared.
 

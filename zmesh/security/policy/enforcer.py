@@ -491,7 +491,7 @@ class AccessControl:
             return self.may_send(node_id, from_agent, to_agent)
         if self.is_suspended or self._known_while_parsing is not None:
             return None
-        return self._evaluate_by_certificate(node_id, certificate, None if group else to_agent, group)
+        return self._evaluate_by_certificate(node_id, certificate, to_agent, group)
 
     def may_any_agent_send(self, node_id: str, to_agent: int | None, group: str | None) -> bool:
         """Whether the policy could allow a message of an agent that is not listed, whatever its capabilities."""
@@ -499,20 +499,22 @@ class AccessControl:
         is_current = self.enforced is not None and self._known_while_parsing is None
         if not is_current or certificate is None or node_id == self._own_node_id:
             return True
-        return self._evaluate_by_certificate(node_id, certificate, None if group else to_agent, group)
+        return self._evaluate_by_certificate(node_id, certificate, to_agent, group)
 
     def _evaluate_by_certificate(
         self, node_id: str, certificate: bytes, to_agent: int | None, group: str | None
     ) -> bool:
         """Judge a message to a local agent, to a group, or else a broadcast, by the rights of its sender's machine."""
-        if to_agent is not None:
-            act, target = self._act_to_reach(to_agent)
+        if group:
+            act, target = Act.PUBLISH, group
+        elif to_agent is None:
+            act, target = Act.SEND, EVERYONE
         else:
-            act, target = (Act.PUBLISH, group) if group else (Act.SEND, EVERYONE)
+            act, target = self._act_to_reach(to_agent)
 
         def rule(policy: Policy) -> object:
             sender = self.certified_actor(policy, node_id, certificate, is_former=True)
-            if to_agent is None:
+            if group or to_agent is None:
                 return policy.find(sender, act, target)
             return policy.find_for_message(sender, self._actor(policy, self._own_node_id, to_agent))
 
