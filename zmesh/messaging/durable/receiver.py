@@ -222,11 +222,9 @@ class DurableInbox:
         """
         self._acks.senders[batch.journal_id] = node_id
         first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
+        self.moved.record_skipped(new_spans)
         for stored in new_spans:
             stored.from_certificate = certificate
-            if stored.first > stored.follows + 1:
-                key = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
-                self.moved.skipped.append((key, range(stored.follows + 1, stored.first)))
             if stored.expires_ms:
                 stored.expires_ms -= round(1000 * waited_s)
                 start_ttl(stored, self._runtime)
@@ -1143,10 +1141,16 @@ class MovedMessages:
         # Maps a message's id to the agent that has handled it, or to ``NOT_HANDLED``.
         self.handled_by: BoundedTable[str, int] = BoundedTable(MAX_OUTCOMES)
         # The senders have left these numbers out, because the messages went elsewhere, expired, or still wait there.
-        self.skipped: deque[tuple[SequenceKey, range]] = deque(maxlen=MAX_OUTCOMES)
+        self._skipped: deque[tuple[SequenceKey, range]] = deque(maxlen=MAX_OUTCOMES)
+
+    def record_skipped(self, new_spans: list[StoredSpan]) -> None:
+        for stored in new_spans:
+            if stored.first > stored.follows + 1:
+                sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
+                self._skipped.append((sequence, range(stored.follows + 1, stored.first)))
 
     def was_skipped(self, sequence: SequenceKey, number: int) -> bool:
-        return any(key == sequence and number in numbers for key, numbers in self.skipped)
+        return any(key == sequence and number in numbers for key, numbers in self._skipped)
 
     def applies_to(self, stored: StoredSpan) -> bool:
         """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""

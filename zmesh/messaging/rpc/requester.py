@@ -87,6 +87,12 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     wait_for_ready: bool = False
     pings_first: bool = False  # See ``Requester._ping``.
 
+    def after_wait_for_slot(self, chosen: Destination) -> RequestSettings:
+        """A grant has shown that the agent's node answers, so the request needs no ping."""
+        if self.pings_first and chosen.limit:
+            return replace(self, pings_first=False)
+        return self
+
     def waits_for_slot(self, to: Capability, chosen: Destination) -> bool:
         """Whether the request takes the first free agent instead of ``chosen``, which limits its concurrency.
 
@@ -401,8 +407,7 @@ class Requester:
                     )
                     # The wait for a slot may have restarted the timeout (see ``RESTARTS_TIMEOUT``).
                     deadline = clock() + remaining_s
-                    if settings.pings_first and chosen.limit:
-                        settings = replace(settings, pings_first=False)  # The grant has shown that the node answers.
+                    settings = settings.after_wait_for_slot(chosen)
             except UnknownAgent as error:
                 # No agent is left to try. An earlier agent's error explains the failure better.
                 raise earlier_error or error from None

@@ -18,8 +18,6 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from msgspec.structs import replace
-
 from zmesh.base.model import Capability
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
@@ -322,9 +320,7 @@ class Stream:
                     to, requester.agent_id, self._settings.priority, left_s, self._tried
                 )
                 self._followed.until = self._runtime.clock() + left_s
-                if self._settings.pings_first and chosen.limit:
-                    # The grant has shown that the node answers.
-                    self._settings = replace(self._settings, pings_first=False)
+                self._settings = self._settings.after_wait_for_slot(chosen)
         except UnknownAgent:
             # An agent that comes back may be asked again.
             self._tried.clear()
