@@ -204,7 +204,8 @@ def measure_delayed(loop: str, scale: float) -> Measured:
     return {
         "cpu_us_per_job": many_us,
         "times_the_other": many_us / few_us,
-        "idle_cpu_ratio": many_idle_us / few_idle_us,
+        # In a run with a small scale, the idle nodes may not wake at all.
+        "idle_cpu_ratio": many_idle_us / max(few_idle_us, 1.0),
     }
 
 

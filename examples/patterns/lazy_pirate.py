@@ -23,15 +23,17 @@ for _ in range(3):
 """
 
 
-def keep_a_server_running(lives: int) -> None:
-    """Restart the server whenever it exits, as a process supervisor would."""
-    for _ in range(lives):
-        subprocess.run([sys.executable, "-c", SERVER], check=False)
+def keep_a_server_running() -> None:
+    """Restart the server whenever it exits, as a process supervisor would, until the program ends."""
+    while threading.main_thread().is_alive():
+        with subprocess.Popen([sys.executable, "-c", SERVER]) as server:
+            while server.poll() is None and threading.main_thread().is_alive():
+                threading.main_thread().join(0.05)
+            server.kill()
 
 
 if __name__ == "__main__":
-    threading.Thread(target=keep_a_server_running, args=(3,), daemon=True).start()
+    threading.Thread(target=keep_a_server_running).start()
     with contextlib.suppress(KeyboardInterrupt), LazyPirateClient(ENDPOINT, timeout_s=1.0, tries=10) as client:
-        for word in ["a", "request", "that", "is", "sent", "again", "does", "no", "harm", "here"][:9]:
-            (answer,) = client.request(word.encode())
-            print(answer.decode(), flush=True)
+        for word in ["a", "request", "that", "is", "sent", "again", "does", "no", "harm"]:
+            print(client.request(word.encode())[0].decode(), flush=True)
