@@ -37,6 +37,7 @@ RESIDUES = {
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
         " EvictedTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys AbsentSubscribers._topics"
+        " MovedMessages._skipped"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"

@@ -1141,12 +1141,12 @@ class MovedMessages:
         # Maps a message's id to the agent that has handled it, or to ``NOT_HANDLED``.
         self.handled_by: BoundedTable[str, int] = BoundedTable(MAX_OUTCOMES)
         # The senders have left these numbers out, because the messages went elsewhere, expired, or still wait there.
-        self._skipped: deque[tuple[SequenceKey, range]] = deque(maxlen=MAX_OUTCOMES)
+        self._skipped: deque[tuple[tuple[bytes, int, int], range]] = deque(maxlen=MAX_OUTCOMES)
 
     def record_skipped(self, new_spans: list[StoredSpan]) -> None:
         for stored in new_spans:
             if stored.first > stored.follows + 1:
-                sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
+                sequence = stored.journal_id, stored.to_agent, stored.priority
                 self._skipped.append((sequence, range(stored.follows + 1, stored.first)))
 
     def was_skipped(self, sequence: SequenceKey, number: int) -> bool:
