@@ -212,7 +212,8 @@ class Program(Running):
     def __exit__(self, *_: object) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
-        self.wait()
+        _, errors = self.wait()
+        print(errors)  # pytest shows it if the test fails
 
     def write(self, line: str) -> None:
         assert self._process.stdin is not None

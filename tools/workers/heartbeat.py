@@ -86,7 +86,6 @@ class WorkerWatchdog(HangWatchdog):
     def watching(self) -> Iterator[None]:
         self._increase_memory_limit_if_exceeded()
         with super().watching():
-            faulthandler.register(HANG_SIGNAL, self._file, chain=True)
             try:
                 yield
             finally:
@@ -109,6 +108,7 @@ class WorkerWatchdog(HangWatchdog):
     def _tick(self, now: float) -> float:
         """Write the heartbeat, and check the memory and the threads. Returns the time of the next tick."""
         self._begin_interval()
+        self._dump_on_signal(all_threads=True)
         os.pwrite(self._file, TIMESTAMP.pack(self._ticked_at) + TIMESTAMP.pack(self._spared_until), LOOP_OFFSET)
 
         if self._memory_limit:
@@ -148,7 +148,17 @@ class WorkerWatchdog(HangWatchdog):
 
     def _enforce(self, blocked_s: float) -> None:
         """Write the timestamps from which the supervisor decides whether to send the signal."""
+        # This thread runs, so the GIL is free, and the stack of the loop's thread explains the hang.
+        self._dump_on_signal(all_threads=False)
         os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)
+
+    def _dump_on_signal(self, *, all_threads: bool) -> None:
+        """Choose whether the supervisor's signal dumps every stack, or only that of the thread which receives it.
+
+        ``faulthandler`` reads the stacks without a lock, and can crash the process if another thread changes its stack
+        meanwhile. A dump of all threads is therefore safe only while one thread holds the GIL and stops the others.
+        """
+        faulthandler.register(HANG_SIGNAL, self._file, all_threads=all_threads, chain=True)
 
     def _is_due(self) -> bool:
         """Whether the loop is still blocked when the signal arrives. It may have recovered in the meantime."""

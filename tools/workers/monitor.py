@@ -196,7 +196,8 @@ class HangMonitor:
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
         """Signal each of ``threads`` in turn, and return the stack dumps that the worker writes in response.
 
-        Each dump shows all threads, and labels the thread that received the signal "Current thread".
+        While the GIL is held, each dump shows all threads, and labels the one that received the signal "Current
+        thread". Otherwise, it shows only that thread, with the label "Stack".
         """
         # The -1 is only for the type checker: a worker has this file until it exits, which cancels its monitor.
         file = self._worker.heartbeat_file or -1
@@ -253,8 +254,8 @@ def _lock_waits(pid: int) -> dict[int, int]:
 def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_known: bool) -> list[list[SourceLine]]:
     """Parse a ``faulthandler`` dump, and return the stacks that may be causing the hang.
 
-    If ``is_thread_known``, return only the stack of the dump's "Current thread". Otherwise, return the stack of every
-    thread that might hold the GIL. ``waiters`` has the ids of threads to rule out, because they wait for the GIL.
+    If ``is_thread_known``, return only the stack of the signalled thread. Otherwise, return the stack of every thread
+    that might hold the GIL. ``waiters`` has the ids of threads to rule out, because they wait for the GIL.
     """
     stacks = []
     # The dump has one paragraph for each thread, which lists the innermost frame first.
@@ -262,7 +263,7 @@ def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_kn
         frames = re.findall(r'File "(.*)", line (\d+) in (.*)', paragraph)
         frames.reverse()
         if is_thread_known:
-            is_suspect = paragraph.startswith("Current thread")
+            is_suspect = paragraph.startswith(("Current thread", "Stack"))
         else:
             is_waiter = any(thread_id.decode() in paragraph for thread_id in waiters)
             is_suspect = _is_running_user_code([file for file, _, _ in frames]) and not is_waiter

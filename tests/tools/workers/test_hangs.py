@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -139,6 +140,16 @@ def assert_hung(job: Any, line: str, attempts: int = 1) -> None:
     assert [(each.outcome, line in each.traceback) for each in job.attempts()] == [("failed", True)] * attempts
 
 
+def stack_dumps(pid: int) -> bytes:
+    """The stacks that a worker has written to its heartbeat file."""
+    contents = []
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "memfd:" in os.readlink(descriptor):
+                contents.append(descriptor.read_bytes())
+    return b"".join(contents)
+
+
 def test_a_blocked_loop_is_interrupted_and_other_work_gets_the_grace_period(tmp_path: Path) -> None:
     with serving(tmp_path, "--workers", "1", "--grace-period-s", "600") as (node, mesh):
         innocent = start_innocent(tmp_path, mesh)
@@ -146,6 +157,9 @@ def test_a_blocked_loop_is_interrupted_and_other_work_gets_the_grace_period(tmp_
         old, _ = events(node, "worker_started", 2)
         node.error("time.sleep(1000)")
         assert is_running(old["pid"])
+        if Path("/proc/self").exists():
+            # Reading the stack of a thread that runs, such as the innocent job's, can crash the worker.
+            assert re.findall(rb" in (hang|innocent)\n", stack_dumps(old["pid"])) == [b"hang"]
         assert finish(tmp_path, innocent) == ["done"]
         wait_until_gone(old["pid"])
         assert len(events(node, "worker_unhealthy")) == 1
