@@ -506,9 +506,11 @@ class AccessControl:
     ) -> bool:
         """Judge a message to a local agent, to a group, or else a broadcast, by the rights of its sender's machine."""
         if group:
-            act, target = Act.PUBLISH, group
+            act = Act.PUBLISH
+            target = group
         elif to_agent is None:
-            act, target = Act.SEND, EVERYONE
+            act = Act.SEND
+            target = EVERYONE
         else:
             act, target = self._act_to_reach(to_agent)
 
