@@ -243,24 +243,71 @@ def _describing_entries(entries: Sequence[_ApiEntry]) -> dict[str, _ApiEntry]:
     return found
 
 
+def _counterpart(entry: _ApiEntry, entries: Mapping[str, _ApiEntry]) -> _ApiEntry | None:
+    """The class whose blocking or async form this one is, such as ``Job`` for ``BlockingJob``."""
+    if entry.name.startswith("Blocking"):
+        stem = entry.name.removeprefix("Blocking")
+        return entries.get(f"Async{stem}") or entries.get(stem)
+    if entry.name.startswith("Async"):
+        return entries.get(entry.name.removeprefix("Async"))
+    return None
+
+
+def _member_lines(name: str, member: griffe.Object) -> str:
+    return f"- `{_signature(name, member)}`\\\n  {_summary(member)}"
+
+
+def _difference(name: str, member: griffe.Object, counterpart: _ApiEntry) -> str | None:
+    """The words that say how a member differs from that of the counterpart, or None if it needs its own lines."""
+    if name not in counterpart.members:
+        return None
+    own = _member_lines(name, member)
+    other = _member_lines(name, counterpart.members[name])
+    if own == other:
+        return ""
+    if own == other.replace("`async def ", "`def ", 1):
+        return ", but blocking"
+    if own == other.replace("`def ", "`async def ", 1):
+        return ", but async"
+    return None
+
+
+def _members(entry: _ApiEntry, counterpart: _ApiEntry | None, describing: Mapping[str, _ApiEntry]) -> Iterator[str]:
+    """The members of a class. Those that it inherits or shares with its counterpart are only linked."""
+    linked: dict[str, list[str]] = {}
+    for name, member in entry.members.items():
+        other = describing[member.path]
+        if counterpart and (difference := _difference(name, member, counterpart)) is not None:
+            other = describing[counterpart.members[name].path]
+            linked.setdefault(other.link_from(entry.page) + difference, []).append(f"`{name}`")
+        elif other.target is not entry.target:
+            linked.setdefault(other.link_from(entry.page), []).append(f"`{name}`")
+        else:
+            yield _member_lines(name, member)
+    for link, names in linked.items():
+        yield f"- As in {link}: {', '.join(names)}."
+
+
 def _api_entry(
-    package: griffe.Object | griffe.Alias, describing: Mapping[str, _ApiEntry], page: Path, directive: re.Match[str]
+    package: griffe.Object | griffe.Alias,
+    entries: Mapping[str, _ApiEntry],
+    describing: Mapping[str, _ApiEntry],
+    page: Path,
+    directive: re.Match[str],
 ) -> str:
-    """The signature, summary and source file of a public name, and its members. Inherited members are only linked."""
+    """The signature, summary and source file of a public name, and its members."""
     entry = _ApiEntry.of(package, page, directive)
     target = entry.target
+    counterpart = _counterpart(entry, entries)
+    signature = _signature(entry.name, target, LINE_LENGTH)
+    summary = _summary(target)
+    if counterpart and "\n" in signature and signature == _signature(entry.name, counterpart.target, LINE_LENGTH):
+        signature = f"class {entry.name}(...)"
+        summary += f" It takes the arguments of {counterpart.link_from(page)}."
     source = Path(str(target.filepath)).resolve()
     link = f"[{source.relative_to(ROOT.resolve())}]({os.path.relpath(source, page.parent.resolve())})"
     lines = [f"<!-- ::: {directive['path']}{directive['options']} -->", "", f"### `{entry.name}`", ""]
-    lines += ["```py", _signature(entry.name, target, LINE_LENGTH), "```", "", f"{_summary(target)} Source: {link}", ""]
-    inherited: dict[str, list[str]] = {}
-    for name, member in entry.members.items():
-        other = describing[member.path]
-        if other.target is target:
-            lines += [f"- `{_signature(name, member)}`\\", f"  {_summary(member)}"]
-        else:
-            inherited.setdefault(other.link_from(page), []).append(f"`{name}`")
-    lines += [f"- As in {other_link}: {', '.join(names)}." for other_link, names in inherited.items()]
+    lines += ["```py", signature, "```", "", f"{summary} Source: {link}", "", *_members(entry, counterpart, describing)]
     return "\n".join(lines).rstrip() + "\n\n"
 
 
@@ -270,9 +317,10 @@ def api_pages() -> Iterator[tuple[Path, str]]:
     package = griffe.load("zmesh", search_paths=[ROOT], extensions=extensions)
     texts = {page: page.read_text("utf-8") for page in sorted((PAGES / "api").glob("*.md"))}
     entries = [_ApiEntry.of(package, page, each) for page, text in texts.items() for each in API_ENTRY.finditer(text)]
+    by_name = {entry.name: entry for entry in entries}
     describing = _describing_entries(entries)
     for page, text in texts.items():
-        yield page, API_ENTRY.sub(partial(_api_entry, package, describing, page), text)
+        yield page, API_ENTRY.sub(partial(_api_entry, package, by_name, describing, page), text)
 
 
 def main() -> int:

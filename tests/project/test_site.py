@@ -36,6 +36,23 @@ def test_every_entry_of_the_reference_is_readable_without_the_site():
     assert not re.search(r"^:::", PAGES, re.MULTILINE)
 
 
+def test_every_linked_member_of_the_reference_leads_to_a_description():
+    entries = {}
+    for name, text in re.findall(r"^### `(\w+)`$(.*?)(?=^### |\Z)", PAGES, re.MULTILINE | re.DOTALL):
+        entries[name] = entries.get(name, "") + text
+    links = {
+        (name, member): other
+        for name, text in entries.items()
+        for other, members in re.findall(r"^- As in \[`(\w+)`.*: (.*)$", text, re.MULTILINE)
+        for member in re.findall(r"\w+", members)
+    }
+    assert ("BlockingJob", "status") in links
+    for (name, member), other in links.items():
+        # A blocking class may link to its base class, which links to the async form.
+        describing = links.get((other, member), other)
+        assert re.search(rf"^- `(async )?(def )?{member}\b", entries[describing], re.MULTILINE), (name, member)
+
+
 def test_every_page_is_in_the_navigation_of_the_site():
     pages = [page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")]
     assert sorted(re.findall(r"\S+\.md$", NAVIGATION, re.MULTILINE)) == sorted(pages)
