@@ -27,6 +27,7 @@ The modules, in the order of a message's path:
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``headers``: what nodes record among a span's headers about its real sender
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
+- ``inbox_policy``: whether the access policy and revocations allow a stored message to be handled
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes
 - ``acks``: what the inbox reports to senders
 - ``receipts``: the progress that a sender's ``Receipt`` shows
