@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.messaging.durable.batches import spans_of
-from zmesh.messaging.durable.service import PendingBatch, PendingBatches
+from zmesh.messaging.durable.intake import PendingBatch, PendingBatches
 from zmesh.messaging.durable.stopped_node import report_from_journal
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord
 from zmesh.messaging.protocol.durable.sender import SPAN_BYTES

@@ -26,6 +26,7 @@ The modules, in the order of a message's path:
 - ``bookmarks/``: an ephemeral receiver leaves its progress on permanent nodes, for senders that are down
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``headers``: what nodes record among a span's headers about its real sender
+- ``intake``: arriving batches wait here while the inbox is full or not open, or their agent's messages are moving
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``inbox_policy``: whether the access policy and revocations allow a stored message to be handled
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes

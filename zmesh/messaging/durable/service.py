@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -38,13 +38,13 @@ from zmesh.base.process.threads import BlockingResource, in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.bookmarks.recovery import KeptRecovery
 from zmesh.messaging.durable.bookmarks.work import WorkRecovery
-from zmesh.messaging.durable.expiry import StoredExpiries, wait_deadline
+from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
+from zmesh.messaging.durable.intake import BatchIntake, PendingBatch
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.letter_copies.keys import key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
@@ -88,8 +88,7 @@ from zmesh.messaging.validation import SendOptions, check_destination, checked_l
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.security.policy.enforcer import NOBODY
-from zmesh.security.policy.rules import Act, subscription_act
+from zmesh.security.policy.rules import subscription_act
 from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.topics")
@@ -97,10 +96,6 @@ logger = logging.getLogger("zmesh.topics")
 INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 # The interval between attempts to open the journal.
 RETRY_S: Final = 5.0
-# The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
-REPORT_FULL_FOR_S: Final = 5.0
-# Up to this size, batches that wait for a move return their credit, because the move may need the same link.
-MAX_UNCREDITED_BYTES: Final = 16 * 1024 * 1024
 # The loss log knows a durable message only by its id. These values stand in for its session and its number.
 NO_SESSION: Final = ""
 NO_NUMBER: Final = 0
@@ -136,7 +131,7 @@ class DurableMessages:
 
     The journal is opened at the start if it exists, and is otherwise created on first use: a node without durable
     messages has no file. Until then ``outbox`` and ``inbox`` are None. This class routes calls and records to these
-    two, and applies backpressure: batches wait here, and hold their link's credit, while the inbox is full.
+    two. Batches reach the inbox through ``BatchIntake``, which applies backpressure.
 
     A node that shuts down calls ``begin_shutdown``, ``drain_and_transfer``, ``stop_delivering``, ``hand_over``,
     ``leave`` and ``close``, in this order.
@@ -179,7 +174,6 @@ class DurableMessages:
         self._link_to = link_to
         self._incidents = runtime.incidents
         self._limit_bytes = limit_bytes
-        self._inbox_limit_bytes = inbox_limit_bytes
         self._attempts = attempts
 
         # These parts are created when the journal is opened, except for ``_server``, which is created on first use.
@@ -204,10 +198,8 @@ class DurableMessages:
         self._copies: LetterCopies | None = None
         self._recovery: KeptRecovery | None = None
 
-        # Only a node with a generated name on a permanent machine has this. Batches wait here for their agents' moves.
+        # Only a node with a generated name on a permanent machine has this.
         self._moves: InboxMoves | None = None
-        self._awaiting_moves: dict[bytes, list[PendingBatch]] = {}  # The key is the id of the sender's journal.
-        self._awaiting_bytes = 0
 
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
@@ -215,9 +207,7 @@ class DurableMessages:
         self._journal_file: BlockingResource[_LoadedJournal] = BlockingResource()
         self._is_closed = False
         self._ready_agents: dict[int, None] = {}
-        self._pending = PendingBatches()
-        self._full_at = 0.0  # A batch last found the inbox full at this time.
-        self._is_take_scheduled = False
+        self._intake = BatchIntake(runtime, registry, inbox_limit_bytes, str(storage))
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.journal_lookups.append(self.report_of)
         runtime.access.on_policy.append(self._policy_changed)
@@ -265,7 +255,7 @@ class DurableMessages:
             self._journal, outbox, inbox = loaded
             self._guard_against_lost_disks(outbox, inbox, on_ephemeral)
             self.outbox = outbox
-            self.inbox = inbox
+            self.inbox = self._intake.inbox = inbox
         self._start_delivery(outbox, inbox, on_ephemeral)
         return outbox, inbox
 
@@ -299,14 +289,14 @@ class DurableMessages:
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
         if has_generated_name(self._runtime.node_id) and not on_ephemeral:
-            self._moves = InboxMoves(
+            self._moves = self._intake.moves = InboxMoves(
                 self._runtime,
                 self.locator,
                 inbox,
                 outbox.acks,
                 self.machine,
                 self._ready_agents,
-                self._resume_after_move,
+                self._intake.resume_after_move,
             )
             self._runtime.tasks.spawn(self._moves.save_index())
             self._moves.offer_soon()
@@ -318,7 +308,7 @@ class DurableMessages:
                 self._runtime, self._registry, self._initial_sync, self._signer, outbox, self.locator, self._link_to
             )
             outbox.divert = self._forwarder.take
-        self._take_pending()
+        self._intake.store_pending()
 
     def _load_journal(self, storage: MessageStorage, on_ephemeral: bool) -> _LoadedJournal:
         """Open the file, and read both halves. This blocks, so it runs in a thread."""
@@ -345,7 +335,7 @@ class DurableMessages:
                 locator=self.locator,
                 signer=self._signer,
                 sibling_keys=SiblingKeys(self._runtime, self.machine),
-                on_room=self._room_made,
+                on_room=self._intake.room_made,
                 take_over=outbox.take_over,
                 is_ephemeral=on_ephemeral,
             )
@@ -380,39 +370,6 @@ class DurableMessages:
         if self._journal is None or self._is_closed:
             return JournalSummary([], [], {})
         return await wait_for_callback(partial(self._journal.submit, summarize))
-
-    def _await_move(self, arrived: PendingBatch) -> None:
-        held_since = self._runtime.clock() if arrived.held_since is None else arrived.held_since
-        arrived = arrived._replace(held_since=held_since)
-        self._awaiting_bytes += size_of(arrived.batch)
-        if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
-            arrived.release()
-            arrived = arrived._replace(release=lambda: None)
-        spans = arrived.batch.spans or arrived.batch.messages
-        deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
-        waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
-        waiting.append(arrived._replace(waits_until=inf))
-        if self._moves is None:
-            return
-        # A batch also waits for the moves of its sender's earlier batches, so its deadline applies to those too.
-        for index in reversed(range(len(waiting))):
-            earlier = waiting[index]
-            if earlier.waits_until <= deadline:
-                break
-            waiting[index] = earlier._replace(waits_until=deadline)
-            for span in earlier.batch.spans or earlier.batch.messages:
-                self._moves.limit_fetch(span.to_agent, deadline)
-
-    def _resume_after_move(self) -> None:
-        for batches in self._awaiting_moves.values():
-            self._pending.put_back(batches)
-        self._awaiting_moves = {}
-        self._awaiting_bytes = 0
-        self._take_pending()
-        if self._pending:
-            self._report_full()
-        if self._moves is not None and not self._awaiting_moves:
-            self._moves.may_store_once.clear()
 
     def _receive_about_siblings(self, node_id: str, ack: SiblingAck) -> None:
         if ack.revive and self.machine is not None and has_generated_name(ack.revive):
@@ -453,78 +410,12 @@ class DurableMessages:
         self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))
 
     def _receive_batch(self, arrived: PendingBatch) -> None:
-        """Pass a batch to the inbox. It waits if the inbox is full or not open, or if earlier batches are waiting."""
-        if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
-            self._store(self.inbox, arrived)
-            return
-        self._pending.add(arrived)
-        if self.inbox is not None:
-            self._report_full()
-        elif len(self._pending) == 1:
+        self._intake.receive(arrived)
+        if self.inbox is None and len(self._intake.pending) == 1:
             self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
 
-    def _report_full(self) -> None:
-        reason = (
-            f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
-            "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
-            "the limit"
-        )
-        self._full_at = self._runtime.clock()
-        self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
-
-    def _store(self, inbox: DurableInbox, arrived: PendingBatch) -> None:
-        """Store a batch, unless one of its agents must first get its earlier messages from a sibling."""
-        batch = arrived.batch
-        refused: list[int] | None = []
-        # This also starts the moves for a batch that waits behind another one, so that they run at the same time.
-        if self._moves is not None:
-            for span in batch.spans or batch.messages:
-                if span.to_agent not in self._moves.complete:
-                    agents = dict.fromkeys(each.to_agent for each in batch.spans or batch.messages)
-                    refused = self._moves.refused_among(agents)
-                    break
-        if refused is None or batch.journal_id in self._awaiting_moves:
-            self._await_move(arrived)
-        else:
-            waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
-            refused = [*refused, *self._absent_receivers(arrived.node_id, batch)]
-            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s, arrived.certificate)
-
-    def _absent_receivers(self, node_id: str, batch: DurableBatch) -> list[int]:
-        """The agents of a batch that are not here, if the sender's right depends on their capabilities.
-
-        The policy would refuse their messages, although it may allow them once the agent is back. So the sender keeps
-        them. Storing them here would let a restricted sender fill the inbox.
-        """
-        access = self._runtime.access
-        own = self._runtime.node_id
-        if access.enforced is None or node_id == own or not access.may_on_some_target(node_id, Act.ASK):
-            return []
-        present = self._registry.agents_of(own)
-        absent = [
-            each.to_agent for each in batch.spans or batch.messages if each.to_agent not in present and not each.group
-        ]
-        return [agent_id for agent_id in absent if not access.would_admit(node_id, NOBODY, own, agent_id, group="")]
-
-    def has_room(self, batch: DurableBatch) -> bool:
-        """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
-        held = self.inbox.held_bytes if self.inbox is not None else 0
-        return not held or held + size_of(batch) <= self._inbox_limit_bytes
-
-    def _take_pending(self) -> None:
-        self._is_take_scheduled = False
-        inbox = self.inbox
-        if inbox is not None and not self._is_closed:
-            while (pending := self._pending.next(self.has_room)) is not None:
-                self._store(inbox, pending)
-
-    def _room_made(self) -> None:
-        if self._pending and not self._is_take_scheduled:
-            self._is_take_scheduled = True
-            self._runtime.loop.call_soon(self._take_pending)
-
     async def _open_for_pending(self) -> None:
-        while self._pending and self.inbox is None and not self._is_closed:
+        while self._intake.pending and self.inbox is None and not self._is_closed:
             try:
                 await self._open()
             except NotJoined:
@@ -738,13 +629,7 @@ class DurableMessages:
             self._recovery.start_due()
         if self.outbox.work_queue.stopped_holders and self._work_recovery is not None:
             self._work_recovery.start_due()
-        report_full_until = self._full_at + REPORT_FULL_FOR_S
-        if now < report_full_until:
-            due = min(due, report_full_until)
-        elif self._pending:
-            due = min(due, now)  # Check at each tick, so that the incident ends as soon as no batch waits.
-        else:
-            self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
+        due = min(due, self._intake.handle_timeout(now))
         return min([due, *(check.handle_timeout(now) for check in self._periodic_checks)])
 
     # -- shutting down, in the order of the calls ----------------------------------------------------------------------
@@ -805,6 +690,7 @@ class DurableMessages:
     def leave(self, error: NetworkError) -> None:
         """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
         self._is_closed = True
+        self._intake.leave()
         self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         if self._moves is not None:
             self._moves.close()
@@ -829,7 +715,7 @@ class DurableMessages:
             self.inbox.flush()
         if self.outbox is not None:
             self.outbox.flush()
-        self.outbox = self.inbox = None
+        self.outbox = self.inbox = self._intake.inbox = None
         await self._journal_file.close(lambda loaded: loaded.journal.close())
 
     async def _log_remaining(self) -> None:
@@ -939,7 +825,7 @@ class DurableMessages:
         # Do this before awaiting, while no more messages can end.
         loss = self._runtime.losses.log.find(NO_SESSION, NO_NUMBER, message_id)
         ended_report = _report_ended(self._runtime, inbox, message_id, loss)
-        store_error = INBOX_FULL if self._pending else inbox.store_error
+        store_error = INBOX_FULL if self._intake.pending else inbox.store_error
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
         has_ended = ended_report is not None or loss is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
@@ -966,58 +852,6 @@ async def _purge_originals(inbox: DurableInbox, journal_id: bytes, keys: set[Let
     with suppress(JournalError):  # They stay listed, which loses nothing.
         of_sender = (letter for letter in await inbox.dead_letters() if letter.message.journal_id == journal_id)
         await inbox.purge([letter.letter for letter in of_sender if key_of_entry(letter.message) in keys])
-
-
-# -- batches that cannot be stored yet ---------------------------------------------------------------------------------
-
-
-class PendingBatch(NamedTuple):
-    """A batch that has arrived."""
-
-    node_id: str
-    batch: DurableBatch
-    release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
-    session: object  # The batch arrived over this session.
-    held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
-    waits_until: float = inf  # Its own TTLs, or those of later batches, end that wait at this time.
-    certificate: bytes = b""  # The node had this certificate when the batch arrived.
-
-
-class PendingBatches:
-    """Batches that wait because the journal is not open yet, or the inbox is full.
-
-    They hold their credit, so that a sender has at most a window of them here, and the rest on its own disk. They have
-    not been recorded anywhere, so dropping them is safe: their sender sends them again.
-    """
-
-    def __init__(self) -> None:
-        self._waiting: deque[PendingBatch] = deque()
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def add(self, arrived: PendingBatch) -> None:
-        """Add a batch, and drop those that the same journal sent over an earlier session: they are sent again."""
-
-        def is_superseded(waiting: PendingBatch) -> bool:
-            return waiting.batch.journal_id == arrived.batch.journal_id and waiting.session is not arrived.session
-
-        if any(is_superseded(pending) for pending in self._waiting):
-            waiting = self._waiting
-            self._waiting = deque()
-            for each in waiting:
-                if is_superseded(each):
-                    each.release()
-                else:
-                    self._waiting.append(each)
-        self._waiting.append(arrived)
-
-    def put_back(self, batches: list[PendingBatch]) -> None:
-        self._waiting.extendleft(reversed(batches))
-
-    def next(self, has_room: Callable[[DurableBatch], bool]) -> PendingBatch | None:
-        """Take the first batch, if there is room for it."""
-        return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].batch) else None
 
 
 # -- reports on messages that have ended -------------------------------------------------------------------------------

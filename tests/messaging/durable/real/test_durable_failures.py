@@ -14,6 +14,7 @@ import zmesh
 from tests.messaging.durable.real.test_durable import Child, Handler, noted
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.intake import BatchIntake
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.service import DurableMessages
@@ -324,7 +325,7 @@ async def test_messages_that_wait_at_the_sender_survive_it(home: Path) -> None:
 @pytest.mark.slow
 @in_loop
 async def test_without_that_rule_the_inbox_grows(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DurableMessages, "has_room", lambda self, batch: True)
+    monkeypatch.setattr(BatchIntake, "has_room", lambda self, batch: True)
     async with Mesh(home) as mesh:
         a, b = await mesh.node("a"), await mesh.node("b", durable_inbox_limit_bytes=LIMIT)
         seven, _ = await agents(a, b)
