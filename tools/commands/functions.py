@@ -345,7 +345,7 @@ async def _describe_for_call(
     deadline = clock() + context.timeout_s
     try:
         async with context.agent() as agent:
-            info = await node.agent_manager.readiness_of(agent).run(to, describe, deadline)
+            info = await node.agent_manager.sender.readiness_of(agent).run(to, describe, deadline)
     except RequestTimeout as error:
         raise RequestTimeout(f"{to.name}: {error} ({_WAIT_LONGER})") from None
     return info, max(deadline - clock(), MIN_TIMEOUT_S)

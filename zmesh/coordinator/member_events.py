@@ -225,7 +225,7 @@ class MemberEventHandler:
         # A wide mesh broadcasts along spanning trees. Without this node, it may be small enough for PUB/SUB.
         self._agent_manager.groups.set_wide(notice.is_wide)
         self._agent_manager.groups.peer_away(node_id, may_return=may_return)
-        self._agent_manager.forget_senders(node_id)
+        self._agent_manager.homes.forget_node(node_id)
 
     def _end_requests(self, node_id: str) -> None:
         """End all requests, in both directions. Messages are kept, since the node may only be suspended."""
@@ -271,7 +271,7 @@ class MemberEventHandler:
         self._close_link(node_id, reason)
         self._links.dead.pop(node_id, None)
         self._registry.forget_agents(node_id)
-        self._agent_manager.forget_senders(node_id)
+        self._agent_manager.homes.forget_node(node_id)
         self._agent_manager.forget_routes()
         self._schedule_forgetting(node_id)
 

@@ -9,7 +9,8 @@ of unbounded queues. Requests, streams, groups and durable messages are built on
 Modules:
 
 - ``agent``: the public ``Agent``, with the fast paths of sending. Start reading here.
-- ``agent_manager``: ``AgentManager``, which owns the agents of a node, and has the slow paths.
+- ``sender``: ``MessageSender``, the slow paths of sending.
+- ``agent_manager``: ``AgentManager``, which registers and announces the agents of a node.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
 - ``waiters``: ``SendQueue``, and the tasks that wait for its credit, a lock or an acknowledgement.
 - ``received``: builds the message objects from incoming records.

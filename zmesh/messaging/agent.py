@@ -3,8 +3,8 @@
 A *route* holds a destination, the send options, and the outbox that leads there. *Credit* is how much the receiving
 node still allows this node to send. ``Agent.send`` appends a message directly to the outbox if the route is cached
 (``routes/cache.py``) and there is credit. Otherwise it collects the options in one ``SendOptions``, and tries the other
-caches. If none of them applies, the message goes to ``AgentManager.send``, the one slow path, which finds the route and
-waits for credit. ``Agent.publish`` and ``AgentManager.publish`` divide their work in the same way.
+caches. If none of them applies, the message goes to ``MessageSender.send``, the one slow path, which finds the route
+and waits for credit. ``Agent.publish`` and ``MessageSender.publish`` divide their work in the same way.
 
 An outbox (``outbox.py``) is the send buffer for one node, and its ``budget`` is how many bytes it accepts right now. It
 is normally flushed once per iteration of the event loop, so that a burst of messages shares a frame. An occasional
@@ -45,6 +45,8 @@ from zmesh.base.public import exported_from
 from zmesh.base.records import MAX_WEIGHT, AgentRecord
 from zmesh.errors import (
     ConfigurationError,
+    NotJoined,
+    UnknownAgent,
     UsageError,
 )
 from zmesh.messaging.denials import Denials
@@ -94,10 +96,24 @@ DEFAULT_OPTIONS: Final = SendOptions()
 _TIMEOUT_TYPES: Final = (float, int)
 
 
+class AgentSender(Protocol):
+    """The part of ``MessageSender`` (``sender.py``) that an agent uses. That class documents these methods."""
+
+    def requester_of(self, agent: Agent) -> Requester: ...
+    def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]: ...
+    def send_when_ready(
+        self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
+    ) -> Awaitable[Receipt]: ...
+    def publish(
+        self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str
+    ) -> Awaitable[Receipt]: ...
+    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None: ...
+
+
 class AgentOwner(Protocol):
     """The part of ``AgentManager`` (``agent_manager.py``) that an agent uses. That class documents these methods."""
 
-    thread: LoopThread
+    agents: LocalAgents
     max_message_bytes: int
     request_timeout_s: float
     pacer: SendPacer
@@ -108,18 +124,10 @@ class AgentOwner(Protocol):
     denials: Denials
     health: HealthMonitor
 
-    def requester_of(self, agent: Agent) -> Requester: ...
-    def check_open(self, agent: Agent) -> None: ...
+    @property
+    def sender(self) -> AgentSender: ...
     def announce(self, agent_id: int) -> None: ...
     async def unregister(self, agent_id: int) -> None: ...
-    def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]: ...
-    def send_when_ready(
-        self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
-    ) -> Awaitable[Receipt]: ...
-    def publish(
-        self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str
-    ) -> Awaitable[Receipt]: ...
-    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None: ...
 
 
 @exported_from("zmesh")
@@ -154,18 +162,19 @@ class Agent:
         self.queues: dict[str, str] = {}
         """Internal. Maps each topic that the agent has joined with ``queue=`` to that queue group's name."""
         self._manager = messenger  # The messenger is the node's ``AgentManager``.
-        self._thread = messenger.thread
+        self._sender = messenger.sender
+        self._thread = messenger.agents.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
         self.route_cache = MessageRoutes(messenger.max_message_bytes)
-        """Internal. The routes that the fast paths use. The agent's manager adds them."""
+        """Internal. The routes that the fast paths use. ``MessageSender`` adds them."""
 
         # The fast paths read these attributes for every message, so the agent keeps its own references to them.
         self._inline_bytes = self.route_cache.max_bytes
         self._by_agent = self.route_cache.by_agent
         self._by_capability = self.route_cache.by_capability
         self._last_options = DEFAULT_OPTIONS  # Repeated options need not be validated again.
-        self._requester = messenger.requester_of(self)
+        self._requester = self._sender.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
         self._groups = messenger.groups
@@ -283,7 +292,7 @@ class Agent:
         receipt = None
         if wait_for_ready:
             check_wait_for_ready(wait_for_ready)
-            receipt = await self._manager.send_when_ready(self, to, payload, options)
+            receipt = await self._sender.send_when_ready(self, to, payload, options)
         elif is_traced:
             pass  # Only the slow path adds trace headers.
         elif durable:
@@ -303,7 +312,7 @@ class Agent:
 
         # Step 4: the slow path finds the route, and waits for credit.
         if receipt is None:
-            receipt = await self._manager.send(self, to, payload, options)
+            receipt = await self._sender.send(self, to, payload, options)
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def request(  # noqa: C901  # Splitting this hot path would add calls.
@@ -412,7 +421,7 @@ class Agent:
             encoding: How the payload is encoded.
             wait_for_ready: Wait until a receiver is reachable: within ``timeout_s``, or else the idle timeout.
         """
-        self._manager.check_open(self)
+        self._manager.agents.check_open(self)
         data = checked_payload(payload, self._max_bytes)
         check_seconds(timeout_s=timeout_s)
         check_progress(on_progress)
@@ -440,7 +449,7 @@ class Agent:
             UsageError: The message is neither a request nor durable, or is already answered.
         """
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
-        await self._manager.reply(self, message, payload, encoding)
+        await self._sender.reply(self, message, payload, encoding)
         if should_flush:
             await self._pacer.flush(None)
 
@@ -487,7 +496,7 @@ class Agent:
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         # ``check_open`` raises the error for a closed agent. Testing the mailbox first saves a call for each message.
         if self._mailbox.closed:
-            self._manager.check_open(self)
+            self._manager.agents.check_open(self)
         # Reject a ``group`` that is not a string. ``groups.publish`` would treat None as a broadcast to all agents.
         if type(group) is not str:
             checked_group_name(group)
@@ -504,7 +513,7 @@ class Agent:
             options = DEFAULT_OPTIONS
             if not is_plain or encoding is not _BYTES:
                 options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable, is_droppable=not wait)
-            receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
+            receipt = await self._sender.publish(self.agent_id, group, payload, options, key or "")
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     def publish_at_once(self, group: str, payload: bytes, encoding: Encoding) -> Receipt | None:
@@ -531,23 +540,23 @@ class Agent:
         """
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
-            self._manager.check_open(self)
+            self._manager.agents.check_open(self)
         options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, sealed, durable, classes, event_id, not wait)
-        receipt = await self._manager.publish(self.agent_id, group, payload, options, key)
+        receipt = await self._sender.publish(self.agent_id, group, payload, options, key)
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
         """Send to every other agent of the mesh, like ``publish``. Raises ``MessageTooLarge`` above 1 MiB."""
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
-            self._manager.check_open(self)
+            self._manager.agents.check_open(self)
         is_traced = self._tracing.is_on and self._tracing.applies()
         receipt = None
         if not is_traced:
             receipt = self._groups.publish_at_once(self.agent_id, None, payload, encoding)
         if receipt is None:
             options = DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
-            receipt = await self._manager.publish(self.agent_id, None, payload, options, "")
+            receipt = await self._sender.publish(self.agent_id, None, payload, options, "")
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def join_group(
@@ -582,7 +591,7 @@ class Agent:
             UsageError: The name or the combination of options is invalid.
             Refused: The mesh's policy does not allow the subscription. ``BLOCK`` needs more than the right to watch.
         """
-        self._manager.check_open(self)
+        self._manager.agents.check_open(self)
         last = checked_last(last, last_values)
         await self._groups.memberships.join(self, group, last, queue, is_conflated=newest, overflow=overflow)
         await self._manager.recipients.reporter.announce_membership(self, group, queue, is_present=True)
@@ -598,7 +607,7 @@ class Agent:
         The callback runs once for each gap, before any later message is delivered. Pass None to remove the callback.
         Raises ``UsageError`` if the callback is not a plain function.
         """
-        self._manager.check_open(self)
+        self._manager.agents.check_open(self)
         self._groups.memberships.on_missed(self.agent_id, callback)
 
     async def leave_group(self, group: str) -> None:
@@ -607,7 +616,7 @@ class Agent:
         The agent then no longer applies backpressure to the group's publishers. After leaving a queue group, the agent
         may still get messages until the next heartbeats reach the publishers.
         """
-        self._manager.check_open(self)
+        self._manager.agents.check_open(self)
         await self._groups.memberships.leave(self, group)
         self._manager.denials.leave(self.agent_id, group)
         await self._manager.recipients.reporter.announce_membership(self, group, None, is_present=False)
@@ -654,7 +663,7 @@ class Agent:
             metadata = self._metadata
         if weight is None:
             weight = self._weight
-        self._manager.check_open(self)
+        self._manager.agents.check_open(self)
         check_agent_settings(self.agent_id, names, handler=None, metadata=metadata, health=None, weight=weight)
         self._capabilities = names
         self._weight = weight
@@ -704,6 +713,35 @@ class Agent:
 
     def __repr__(self) -> str:
         return f"Agent({self.agent_id}, capabilities={list(self.capabilities)})"
+
+
+class LocalAgents:
+    """The open agents of this node. ``AgentManager`` changes them, and senders check against them."""
+
+    def __init__(self, thread: LoopThread) -> None:
+        self.thread = thread
+        self.by_id: dict[int, Agent] = {}
+        self.has_left = False
+
+    def check_open(self, agent: Agent) -> None:
+        """Check that an agent can be used.
+
+        Raises:
+            UsageError: The caller is on the wrong thread.
+            NotJoined: The node has left the mesh.
+            UnknownAgent: The agent is closed.
+        """
+        self.thread.check()
+        if self.has_left:
+            raise NotJoined(
+                f"{agent!r} belongs to a network that has left the mesh: join again, then register the agent again"
+            )
+        if self.by_id.get(agent.agent_id) is not agent:
+            raise UnknownAgent(f"{agent!r} is closed: register it again")
+
+    def check_joined(self) -> None:
+        if self.has_left:
+            raise NotJoined("this node has left the mesh, so the message was not sent")
 
 
 class Metadata(dict[str, str]):

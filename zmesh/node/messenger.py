@@ -151,7 +151,7 @@ class LocalMessages:
             limit_s = min(limit_s, ttl_ms / 1000)
         clock = node.plane.runtime.clock
         began = clock()
-        await node.agent_manager.readiness_of(self._reference.caller()).wait(to, began + limit_s)
+        await node.agent_manager.sender.readiness_of(self._reference.caller()).wait(to, began + limit_s)
         return clock() - began
 
     async def request(

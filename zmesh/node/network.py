@@ -434,13 +434,13 @@ class AgentNetwork(RemoteFactory, Messenger):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
         if wait_for_ready:
             check_wait_for_ready(wait_for_ready)
-            return await self._node_on_loop.agent_manager.send_message_when_ready(message, is_durable=durable)
-        receipt = None if self._node is None or durable else self._node.agent_manager.send_at_once(message)
-        return receipt or await self._node_on_loop.agent_manager.send_message(message, is_durable=durable)
+            return await self._node_on_loop.agent_manager.sender.send_message_when_ready(message, is_durable=durable)
+        receipt = None if self._node is None or durable else self._node.agent_manager.sender.send_at_once(message)
+        return receipt or await self._node_on_loop.agent_manager.sender.send_message(message, is_durable=durable)
 
     async def broadcast_message(self, payload: bytes, *, encoding: Encoding = Encoding.BYTES) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
-        return await self._node_on_loop.agent_manager.broadcast(payload, encoding)
+        return await self._node_on_loop.agent_manager.sender.broadcast(payload, encoding)
 
     @overload
     def topic(self, name: str, kind: type[T], *, batch: bool = ..., wait: bool = ...) -> Topic[T]: ...

@@ -68,7 +68,7 @@ def holds_a_key(agent):
 
 @in_loop
 async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.agent_manager.KEY_LIFETIME_S", 0.01)  # simulated nodes have no keys
+    monkeypatch.setattr("zmesh.messaging.sender.KEY_LIFETIME_S", 0.01)  # simulated nodes have no keys
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         always_batch(a)

@@ -302,7 +302,7 @@ class LocalCalls:
         manager = self._functions.node().agent_manager
         deadline = manager.requests.deadline_for(self._timeout_s(self._request_options))
         try:
-            return await manager.readiness_of(self._functions.caller()).run(self._to, attempt, deadline)
+            return await manager.sender.readiness_of(self._functions.caller()).run(self._to, attempt, deadline)
         except RequestTimeout as error:
             if error.case != "not_ready":
                 raise

@@ -5,6 +5,8 @@ capability, and chooses among them by the strategy that the caller names. It avo
 open, and nodes that are late with their acknowledgements. Routes are cached until the mesh changes.
 
 - ``router``: the candidates for each capability, their load and their circuit breakers.
+- ``homes``: the node and the outbox of an agent id.
+- ``appender``: the wait for room in a route's outbox.
 - ``cache``: the cached routes of an agent, which are the fast path of ``Agent.send``.
 - ``addresses``: whether the agent that has an id now matches the address of a waiting message.
 - ``readiness``: the wait for a receiver, for ``wait_for_ready=True``.
