@@ -25,8 +25,9 @@ from zmesh.messaging.protocol.topics import (
     SubscriberLagging,
     TopicPublisher,
 )
+from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
-from zmesh.testing.world import Checker, Host, Process, Stream, World
+from zmesh.testing.world import Checker, Host, Process, World
 
 WINDOW_BYTES = 1600
 MAX_COUNT = 4

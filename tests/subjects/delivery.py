@@ -13,8 +13,9 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 
 from zmesh.messaging.protocol.session import ReceiveSession, Resend, SendSession, UnacknowledgedFrame, Verdict
+from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Scenario, Settings, Subject, names_of
-from zmesh.testing.world import Checker, Host, Process, Stream, World
+from zmesh.testing.world import Checker, Host, Process, World
 
 __all__ = ["DeliveryProcess", "DeliverySubject", "Exactly"]
 

@@ -32,9 +32,10 @@ from zmesh.messaging.protocol.durable.effects import (
 )
 from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.messaging.protocol.durable.sender import DurableSender
+from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage.commit_log import CommitLog, Crash
-from zmesh.testing.world import Checker, Host, Process, Stream, World
+from zmesh.testing.world import Checker, Host, Process, World
 
 AGENTS = 2  # of each receiver
 PRIORITIES = (0, 1, 1, 1, 2)

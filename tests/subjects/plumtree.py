@@ -23,8 +23,9 @@ from zmesh.messaging.protocol.trees.plumtree import (
     TreeMessage,
     TreeSettings,
 )
+from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
-from zmesh.testing.world import Checker, Host, Process, Stream, World
+from zmesh.testing.world import Checker, Host, Process, World
 
 SETTINGS = TreeSettings(origin_hold_frames=24, hold_s=20.0, hold_bytes=9_000)
 MAX_COUNT = 3

@@ -36,9 +36,10 @@ from zmesh.state.protocol.crdt_values import HybridClock, put_versioned
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.state.weak.disk import MemoryDisk, changes_of, restore
+from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage.commit_log import CommitLog, Crash, Record
-from zmesh.testing.world import Checker, Host, Process, Stream, World
+from zmesh.testing.world import Checker, Host, Process, World
 
 # -- the disk ----------------------------------------------------------------------------------------------------------
 

@@ -30,8 +30,8 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.session import ReceiveSession, Verdict
 from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
+from zmesh.testing.connections import Stream
 from zmesh.testing.environment.data_plane import DataFrame
-from zmesh.testing.world import Stream
 
 FOR_EVER_S = 1e6
 HOUR_S = 3600.0

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from zmesh.testing import Conditions, Delay, Host, Process, Rule, World, between
-from zmesh.testing.world import Stream
+from zmesh.testing.connections import Stream
 
 
 class Peer(Process):

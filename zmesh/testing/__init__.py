@@ -5,7 +5,8 @@ and randomness are simulated in one thread. A seed determines a whole run, so a 
 Every protocol core of zmesh is tested in it, and so are whole nodes. docs/guides/testing.md shows how to test your own
 programs, and docs/design/02-simulator.md has the design.
 
-- ``world``: the event queue, hosts, processes, the network and its connections.
+- ``world``: the event queue, hosts, processes and the network.
+- ``connections``: TCP connections on that network.
 - ``conditions``: delays, link rules, disks, clocks, random streams and the trace.
 - ``scenario``: a run as plain data, drawn from a seed; the kinds of faults.
 - ``trials``: many runs on all cores; replay, shrinking and reports.
@@ -40,6 +41,7 @@ from zmesh.testing.conditions import (
     derive_seed,
     stream,
 )
+from zmesh.testing.connections import Stream
 from zmesh.testing.inspection import (
     GroupsSnapshot,
     MailboxSnapshot,
@@ -74,7 +76,6 @@ from zmesh.testing.world import (
     Process,
     SafetyViolation,
     SimulationFailure,
-    Stream,
     World,
     WorldStatistics,
 )

@@ -45,7 +45,8 @@ from zmesh.registry.protocol.messages import (
 from zmesh.security import fingerprint_of
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.testing.authority import SimulatedRulings
-from zmesh.testing.world import Host, MachineProcess, Stream
+from zmesh.testing.connections import Stream
+from zmesh.testing.world import Host, MachineProcess
 from zmesh.transport.interfaces import ControlAddress, Loads
 
 INTRODUCTION_PORT: Final = 7650

@@ -20,8 +20,9 @@ from weakref import ref
 from msgspec import Struct
 
 from zmesh.errors import ProtocolViolation
+from zmesh.testing.connections import Stream
 from zmesh.testing.loop import VirtualLoop
-from zmesh.testing.world import Host, Stream
+from zmesh.testing.world import Host
 from zmesh.transport.interfaces import FrameReceiver, PeerAddress, SubscriberReceiver
 
 
