@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 import zmesh
+from zmesh.base.incidents import revoked_machine_in
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import MAX_LISTED, clock_time, summarized
 
@@ -123,7 +124,7 @@ def latest_incidents(incidents: Iterable[Incident], configured: Container[str] |
         if incident.kind == kinds.REINSTATED:
             # The machine's revocation was undone, so forget the incidents that it has caused.
             machine = incident.source
-            latest = {key: earlier for key, earlier in latest.items() if not _is_about_revocation(earlier, machine)}
+            latest = {key: earlier for key, earlier in latest.items() if revoked_machine_in(earlier) != machine}
             continue
         # A lasting fault has either ended, or is reported as a problem. AUDIT_RESTORED is no fault: it says that the
         # audit log works again.
@@ -134,8 +135,3 @@ def latest_incidents(incidents: Iterable[Incident], configured: Container[str] |
             continue
         latest[incident.kind, incident.source] = incident
     return list(latest.values())
-
-
-def _is_about_revocation(incident: Incident, machine: str) -> bool:
-    phrases = (f"{machine} was revoked", f"belongs to {machine}, which was revoked")
-    return any(phrase in incident.reason for phrase in phrases)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from zmesh.base.model import message_sources
 from zmesh.base.process.open_files import file_limit_advice
@@ -386,6 +386,24 @@ class Incident(Struct, frozen=True, kw_only=True):
     """Whether this is an ongoing fault, which ``AgentNetwork.problems`` lists until the fault ends."""
 
 
+class RevocationIncident(Incident, frozen=True, kw_only=True):
+    """An incident that the revocation of ``machine`` has caused, and that its reinstatement therefore resolves."""
+
+    machine: str
+
+
+def revoked_machine_in(incident: Incident) -> str:
+    """The machine whose revocation has caused an incident, or ""."""
+    return incident.machine if isinstance(incident, RevocationIncident) else ""
+
+
+def public_incident(incident: Incident) -> Incident:
+    """Return an incident as programs get it, with only the public fields."""
+    if type(incident) is Incident:
+        return incident
+    return Incident(**{name: getattr(incident, name) for name in Incident.__struct_fields__})
+
+
 class Shortage(enum.IntFlag):
     """The resources that a node lacks."""
 
@@ -450,26 +468,42 @@ class IncidentLog:
 
     # -- single events -------------------------------------------------------------------------------------------------
 
-    def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False, symptom: str = "") -> bool:
+    def report(
+        self,
+        kind: IncidentKind,
+        *,
+        source: str,
+        reason: str,
+        always: bool = False,
+        symptom: str = "",
+        revoked: str = "",
+    ) -> bool:
         """Count an incident, and report it unless it is a repeat. Return whether it was reported.
 
         A repeat has the same kind and source as an earlier incident. ``always=True`` skips both the counting and the
-        check for repeats, and is for callers that do their own deduplication.
+        check for repeats, and is for callers that do their own deduplication. ``revoked`` names the machine, if any,
+        whose revocation has caused the incident.
         """
         kind, reason = self._diagnose(kind, source, reason, symptom)
         if always:
-            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
+            self._notify_of(kind, source, reason, 1, revoked)
             return True
         self._counts[kind] += 1
-        return self._report_if_new(kind, source, reason)
+        return self._report_if_new(kind, source, reason, revoked)
 
-    def _report_if_new(self, kind: IncidentKind, source: str, reason: str) -> bool:
+    def _report_if_new(self, kind: IncidentKind, source: str, reason: str, revoked: str = "") -> bool:
         reported = self._reported.setdefault(kind, {})
         is_new = source not in reported and len(reported) < MAX_SOURCES
         if is_new:
             reported[source] = None
-            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind]))
+            self._notify_of(kind, source, reason, self._counts[kind], revoked)
         return is_new
+
+    def _notify_of(self, kind: IncidentKind, source: str, reason: str, count: int, revoked: str) -> None:
+        incident = Incident(kind=str(kind), reason=reason, source=source, count=count)
+        if revoked:
+            incident = RevocationIncident(**asdict(incident), machine=revoked)
+        self._notify(incident)
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget that ``kind`` was reported for the nodes on ``machine``. The next such incident will count as new."""

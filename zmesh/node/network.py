@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import NetworkConfig, NetworkKeywords, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
-from zmesh.base.incidents import ROUTINE_KINDS, Incident
+from zmesh.base.incidents import ROUTINE_KINDS, Incident, public_incident
 from zmesh.base.lazy import load, load_cached
 from zmesh.base.model import (
     AgentMessage,
@@ -1044,11 +1044,11 @@ class AgentNetwork(RemoteFactory, Messenger):
         """Yield refusals and faults: the last 1,000 incidents, then new ones until the network is left."""
         if self._node is not None:
             self._node.thread.check()
-        return self._incidents.watch(lambda: tuple(self._past_incidents))
+        return self._incidents.watch(self.past_incidents)
 
     def past_incidents(self) -> list[Incident]:
         """The last 1,000 incidents, oldest first. Also works while the network is not joined."""
-        return list(self._past_incidents)
+        return [public_incident(incident) for incident in list(self._past_incidents)]
 
     def problems(self) -> list[Incident]:
         """List this node's ongoing faults, oldest first. ``at_ms`` is the time when each one began.
@@ -1092,14 +1092,13 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     def _report(self, incident: Incident) -> None:
         level = logging.INFO if incident.kind in ROUTINE_KINDS else logging.WARNING
-        logger.log(
-            level, "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
-        )
+        extra = {"zmesh_incident": public_incident(incident)}
+        logger.log(level, "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra=extra)
         # Use the clock that timestamps messages, because a simulation replaces it.
         wall_ms, _ = message_sources.get()
         incident = replace(incident, at_ms=wall_ms())
         self._past_incidents.append(incident)
-        self._incidents.emit(incident)
+        self._incidents.emit(public_incident(incident))
 
     def __repr__(self) -> str:
         return f"AgentNetwork({self._node.record.node_id!r})" if self._node is not None else "AgentNetwork(not joined)"
@@ -1132,6 +1131,11 @@ def node_of(network: AgentNetwork) -> Node:
 def functions_of(network: AgentNetwork) -> FunctionService:
     """The functions and jobs of a network, for the commands."""
     return network._functions
+
+
+def recorded_incidents_of(network: AgentNetwork) -> list[Incident]:
+    """Like ``past_incidents``, but an incident that a revocation has caused is a ``RevocationIncident``."""
+    return list(network._past_incidents)
 
 
 def _checked(config: object) -> NetworkConfig:

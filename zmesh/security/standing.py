@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from zmesh.base.bounded import BoundedCache
 from zmesh.errors import KeystoreError
-from zmesh.security.crypto.certificates import prove, why_revoked
+from zmesh.security.crypto.certificates import prove, revoked_machine, why_revoked
 from zmesh.security.protocol.amendments import is_amendment, release_in
 from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.security.protocol.rulings import Ruling, Standing
@@ -22,6 +22,8 @@ class Revocation(NamedTuple):
 
     reason: str
     at_ms: int
+    # Reinstating this machine would end the exclusion. The name is empty if a delegation has ended instead.
+    machine: str
 
 
 def standings_in(rulings: Rulings) -> list[Ruling]:
@@ -88,7 +90,7 @@ class SenderStanding:
         last_certificate = self.last_certificate_of(node_id)
         ruling = self._revoked_by_name.get(machine)
         if ruling is not None and (sent_ms <= ruling.at_ms or not last_certificate):
-            return Revocation(why_revoked(machine, machine, ruling), ruling.at_ms)
+            return Revocation(why_revoked(machine, machine, ruling), ruling.at_ms, machine)
         return self._revocation_of_certificate(last_certificate)
 
     def last_certificate_of(self, node_id: str) -> bytes:
@@ -129,5 +131,6 @@ class SenderStanding:
                 excluded, ruling = objection
                 is_forgotten = release_in(ruling) is not None
                 if not is_forgotten:
-                    return Revocation(why_revoked(keys.names[0], excluded, ruling), ruling.at_ms)
+                    reason = why_revoked(keys.names[0], excluded, ruling)
+                    return Revocation(reason, ruling.at_ms, revoked_machine(excluded, ruling))
         return None

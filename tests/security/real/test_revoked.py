@@ -20,9 +20,11 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Program
 from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.network import node_of as node_of_network
+from zmesh.node.network import recorded_incidents_of
 from zmesh.security import Keystore, parse_join_string
 from zmesh.security.crypto.keys import IdentityFile, curve_public_of, load
 from zmesh.testing import inspect_node
+from zmesh.tools.commands.findings import latest_incidents
 
 DAY_S = 86_400
 
@@ -268,6 +270,43 @@ async def test_who_was_revoked_by_mistake_is_back_once_that_is_undone(tmp_path: 
             await mesh["lamp"].reinstate("laptop")
         await mesh["desk"].reinstate("laptop")
         await until(lambda: sees(mesh["lamp"], "laptop") and sees(mesh["laptop"], "lamp"), "it is back")
+
+
+@pytest.mark.parametrize("name", ["vault", pytest.param("laptop", marks=pytest.mark.slow)])
+@in_loop
+async def test_a_reinstatement_resolves_all_incidents_of_the_revocation(tmp_path: Path, name: str) -> None:
+    """The vault's revocation also excludes the laptop, which the vault has admitted as a delegated CA."""
+
+    def kinds_shown(node: zmesh.AgentNetwork, *later: zmesh.Incident) -> set[str]:
+        shown = latest_incidents([*recorded_incidents_of(node), *later])
+        return {each.kind for each in shown if "was revoked" in each.reason}
+
+    async with machines(tmp_path, "desk", "vault") as mesh:
+        if name == "laptop":
+            await mesh["desk"].give_authority("vault")
+            await mesh.stop("desk")
+            await mesh.start("laptop", by="vault")
+            await mesh.stop("laptop")
+            await mesh.start("desk")
+        desk = mesh["desk"]
+        await until(lambda: sees(desk, "vault"), "they have met")
+        await desk.revoke("vault")
+        await until(lambda: "revoked" in kinds_shown(desk), "the desk has expelled it")
+        await mesh.stop("vault")
+
+        refused = mesh.nodes[name] = zmesh.AgentNetwork(config(tmp_path / name, name))
+        joining = asyncio.create_task(refused.join_network(desk.info().addresses))
+        await until(lambda: kinds_shown(refused) >= {"refused_by_peer", "seed_unanswered"}, "it is refused")
+        joining.cancel()
+        await asyncio.wait([joining])
+        await until(lambda: "refused_introduction" in kinds_shown(desk), "the desk reports it")
+
+        for node in (desk, refused):
+            reinstated = zmesh.Incident(kind="reinstated", reason="", source="vault", count=1)
+            another = zmesh.Incident(kind="reinstated", reason="", source="desk", count=1)
+            assert kinds_shown(node, reinstated) == set()
+            assert kinds_shown(node, another) == kinds_shown(node)
+            assert {type(each) for each in node.past_incidents()} == {zmesh.Incident}
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from tests.tools.programs import (
     start_node,
 )
 from zmesh import Incident
-from zmesh.base.incidents import Shortage, lateness_cause
+from zmesh.base.incidents import RevocationIncident, Shortage, lateness_cause
 from zmesh.node.admin import stall_detection
 from zmesh.security.crypto.certificates import why_revoked
 from zmesh.security.protocol.rulings import Ruling, Standing
@@ -49,7 +49,9 @@ def advice_on(output: bytes, part: str) -> str:
 def test_revocations_that_were_taken_back_are_no_fault() -> None:
     ruling = Ruling("", b"", 1, Standing.REVOKED, "lamp", "desk", 0, 0)
     revoked = [
-        Incident(kind="revoked", reason=why_revoked(name, "lamp", ruling), source=name, count=1)
+        RevocationIncident(
+            kind="revoked", reason=why_revoked(name, "lamp", ruling), source=name, count=1, machine="lamp"
+        )
         for name in ("lamp", "lamp/2")
     ]
     reinstated = Incident(kind="reinstated", reason="", source="lamp", count=1)

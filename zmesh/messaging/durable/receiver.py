@@ -568,7 +568,8 @@ class DurableInbox:
         remedy = "" if revocation is None else REVOKED_REMEDY
         self._losses.record(LossCause.REFUSED, span, text, remedy)
         self._tell_sender(span, LossCause.REFUSED, text)
-        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
+        revoked = revocation.machine if revocation is not None and self._policy.is_revoked(span) else ""
+        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text, revoked)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
@@ -966,12 +967,12 @@ class InboxLosses:
                 remedy=remedy,
             )
 
-    def report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
+    def report_dead_letter(self, message_id: str, to_agent: int, error: str, revoked: str = "") -> None:
         reason = (
             f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
             "dead-letters list' or network.dead_letters(), then replay or purge it"
         )
-        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
+        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason, revoked=revoked)
 
 
 class PathOrder:

@@ -406,7 +406,10 @@ class MembershipDriver:
     def _perform_rare(self, effect: MembershipEffect) -> None:
         match effect:
             case ReportIncident():
-                self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
+                revoked = ""
+                if effect.kind is IncidentKind.REVOKED:  # The protocol reports only this node's own revocation.
+                    revoked = self._verifier.revoked_machine_of(self.machine.own.certificate)
+                self._incidents.report(effect.kind, source=effect.source, reason=effect.reason, revoked=revoked)
             case BumpIncarnation(above):
                 self._listener.notify(IncarnationNotice(above))
             case RulingsChanged():
@@ -456,7 +459,10 @@ class MembershipDriver:
         try:
             self.allowed.admit_by_statement(alive, self._verifier, now_ms())
         except CertificateRefused as refusal:
-            self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
+            revoked = self._verifier.revoked_machine_of(alive.certificate)
+            self._incidents.report(
+                IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal), revoked=revoked
+            )
         self._routes.forget_rivals(node_id)
         self._join_batcher.forget(node_id)
         if self.machine.view.is_small_mesh:
@@ -775,7 +781,8 @@ class MembershipDriver:
         self._listener.notify(ExpelledNotice(node_id, reason))
         # Removing a machine with ``zmesh forget`` is routine, so it causes no incident.
         if not self.rulings.is_forgotten(node.certificate):
-            self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
+            revoked = self._verifier.revoked_machine_of(node.certificate)
+            self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason, revoked=revoked)
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 

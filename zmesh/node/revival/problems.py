@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.incidents import IncidentKind, IncidentLog, revoked_machine_in
 from zmesh.base.model import is_worker_node
 from zmesh.node.revival.machine_home import Revival
 from zmesh.node.revival.siblings import Sibling
@@ -52,7 +52,9 @@ class SiblingProblems:
         while revival.incidents:
             incident = revival.incidents.pop(0)
             reason = f"on the stopped node {revival.name}: {incident.reason}"
-            self._incidents.report(IncidentKind(incident.kind), source=incident.source, reason=reason, always=True)
+            kind = IncidentKind(incident.kind)
+            revoked = revoked_machine_in(incident)
+            self._incidents.report(kind, source=incident.source, reason=reason, always=True, revoked=revoked)
 
 
 def _has_messages(sibling: Sibling) -> bool:

@@ -253,6 +253,11 @@ def why_revoked(name: str, revoked: str, ruling: Ruling) -> str:
     return f"{what} by `zmesh revoke` ({when}{by})"
 
 
+def revoked_machine(excluded: str, ruling: Ruling) -> str:
+    """Return ``excluded`` if the ruling revokes it, and "" if it only forgets it or ends its delegation."""
+    return excluded if ruling.standing is Standing.REVOKED and release_in(ruling) is None else ""
+
+
 @exported_from("zmesh.security")
 class Verifier:
     """Checks whether certificate chains belong to this mesh. Has no secret, and is thread-safe.
@@ -295,6 +300,15 @@ class Verifier:
         except CertificateRefused as refusal:
             return str(refusal) if refusal.reason_code is RefusalReason.REVOKED else ""
         return ""
+
+    def revoked_machine_of(self, chain: bytes) -> str:
+        """Internal. The revoked machine that owns or has issued this chain, or "" if there is none."""
+        try:
+            _, _, keys = prove(chain, self._mesh_id, self._authority_public)
+        except CertificateRefused:
+            return ""
+        found = None if self._rulings is None else self._rulings.objection(keys)
+        return "" if found is None else revoked_machine(*found)
 
     def signing_key_of(self, name: str, chain: bytes, now_ms: int) -> bytes | None:
         """The key with which the member ``name`` signs; None if the chain is not valid, or another member's."""

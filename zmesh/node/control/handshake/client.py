@@ -228,7 +228,8 @@ class HandshakeClient:
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_own_incarnation_refused(dial, address, answer)
         elif isinstance(answer, Rejection):
-            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+            revoked = self._revoked_machine(answer.code, self._membership_protocol.own.certificate)
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code, revoked)
         else:
             self._report_and_end_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
@@ -239,9 +240,9 @@ class HandshakeClient:
             verified = self._verifier.verify(welcome.certificate, now_ms())
             self.allowed.refuse_key_of_other_machine(verified)
         except CertificateRefused as refusal:
-            self._report_and_end_dial(
-                dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code)
-            )
+            code = str(refusal.reason_code)
+            revoked = self._revoked_machine(code, welcome.certificate)
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), code, revoked)
             return
         conflict = self._membership_protocol.refuses(contact)
         if verified.name != contact.node_id:
@@ -316,22 +317,28 @@ class HandshakeClient:
         has_left = self._membership_protocol.ended_in(peer) == peer.incarnation
         return has_left or (bool(peer.machine) and peer.machine == self._membership.record.machine)
 
+    def _revoked_machine(self, code: str, certificate: bytes) -> str:
+        """The machine whose revocation has caused a certificate's refusal with this code, or ""."""
+        return self._verifier.revoked_machine_of(certificate) if code == "revoked" else ""
+
     def _report_and_end_dial(
-        self, dial: int, address: _Address, kind: IncidentKind, reason: str, code: str = ""
+        self, dial: int, address: _Address, kind: IncidentKind, reason: str, code: str = "", revoked: str = ""
     ) -> None:
         """Report a failed handshake, and end its dial with ``code``."""
         where = shown_address(*address)
-        self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
-        self._end_dial(dial, reason, code=code)
+        self._incidents.report(
+            kind, source=where, reason=f"the handshake with {where} failed: {reason}", revoked=revoked
+        )
+        self._end_dial(dial, reason, code=code, revoked=revoked)
 
-    def _end_dial(self, dial: int, reason: str, *, code: str = "") -> None:
+    def _end_dial(self, dial: int, reason: str, *, code: str = "", revoked: str = "") -> None:
         """End a dial that has failed. The code matters only if the address is a seed:
 
         - After "self", the seed is dropped.
         - After one of the dialler's ``TRANSIENT_REFUSALS``, the seed is dialled until it accepts, without backoff.
         - Any other code, or none, is an ordinary failure.
         """
-        self._perform(self._dialler.rejected(self._clock(), dial, code, reason))
+        self._perform(self._dialler.rejected(self._clock(), dial, code, reason), revoked)
 
     def _on_unresolved(self, dial: int, reason: str) -> None:
         self._end_dial(dial, reason, code="unreachable")
@@ -413,8 +420,11 @@ class HandshakeClient:
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _perform(self, effects: list[DialEffect]) -> None:
-        """Carry out the dialler's effects. ``DialSucceeded`` occurs only in ``_accept_welcome``, which handles it."""
+    def _perform(self, effects: list[DialEffect], revoked: str = "") -> None:
+        """Carry out the dialler's effects. ``DialSucceeded`` occurs only in ``_accept_welcome``, which handles it.
+
+        If the effects follow from a refusal, ``revoked`` may name the machine whose revocation has caused that.
+        """
         for effect in effects:
             match effect:
                 case OpenDial(dial, host, port):
@@ -425,9 +435,9 @@ class HandshakeClient:
                 case DialFailed(node_id, reason):
                     self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
-                    self._report_unanswered_seed(host, port, reason)
+                    self._report_unanswered_seed(host, port, reason, revoked)
 
-    def _report_unanswered_seed(self, host: str, port: int, reason: str) -> None:
+    def _report_unanswered_seed(self, host: str, port: int, reason: str, revoked: str) -> None:
         where = endpoint_of(host, port)
         self.stalled_seeds -= {where}
         if reason == DialFailure.SILENT.value:
@@ -437,4 +447,4 @@ class HandshakeClient:
             del self._reported_as_foreign[where]
         else:
             reason = f"{where}: {reason}; retrying"
-            self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
+            self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason, revoked=revoked)

@@ -237,7 +237,7 @@ class HandshakeServer:
         try:
             verified = self._verifier.verify(request.certificate, self._now_ms(), key)
         except CertificateRefused as refusal:
-            rejection = self._reject(str(refusal.reason_code), str(refusal), source)
+            rejection = self._reject_certificate(request.certificate, refusal, source)
             # Earlier versions send no digest, and cannot read rulings.
             evidence = self._rulings.evidence_against(request.certificate) if request.rulings else ()
             return replace(rejection, rulings=evidence)
@@ -394,7 +394,7 @@ class HandshakeServer:
             )
             sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
         except CertificateRefused as refusal:
-            return self._reject(str(refusal.reason_code), str(refusal), source)
+            return self._reject_certificate(renew.certificate, refusal, source)
         except (KeystoreError, InvitationError) as error:
             reason = f"could not renew a certificate: {error}"
             self._incidents.report(IncidentKind.RENEWAL_REFUSED, source=source, reason=reason)
@@ -404,7 +404,12 @@ class HandshakeServer:
         self._ephemeral_machines.forget(verified.name)
         return SealedEnrolment(sealed, self._missing_rulings(renew.rulings))
 
-    def _reject(self, code: str, detail: str, source: str) -> Rejection:
+    def _reject_certificate(self, certificate: bytes, refusal: CertificateRefused, source: str) -> Rejection:
+        code = str(refusal.reason_code)
+        revoked = self._verifier.revoked_machine_of(certificate) if code == "revoked" else ""
+        return self._reject(code, str(refusal), source, revoked)
+
+    def _reject(self, code: str, detail: str, source: str, revoked: str = "") -> Rejection:
         reason = f"refused a handshake from {source}: {detail}"
-        self._incidents.report(IncidentKind.REFUSED_INTRODUCTION, source=source, reason=reason)
+        self._incidents.report(IncidentKind.REFUSED_INTRODUCTION, source=source, reason=reason, revoked=revoked)
         return Rejection(code, detail)
