@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -42,7 +42,6 @@ from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.bookmarks.recovery import KeptRecovery
 from zmesh.messaging.durable.bookmarks.work import WorkRecovery
 from zmesh.messaging.durable.expiry import StoredExpiries
-from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.intake import BatchIntake, PendingBatch
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
@@ -90,6 +89,9 @@ from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.rules import subscription_act
 from zmesh.transport.interfaces import BroadcastSigning
+
+if TYPE_CHECKING:
+    from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 
 logger = logging.getLogger("zmesh.topics")
 
@@ -304,6 +306,9 @@ class DurableMessages:
             self.serve(agent_id, is_present=True)
         outbox.start()
         if on_ephemeral:
+            # Deferred, because most machines are permanent.
+            from zmesh.messaging.durable.forwarding.forwarder import Forwarder
+
             self._forwarder = Forwarder(
                 self._runtime, self._registry, self._initial_sync, self._signer, outbox, self.locator, self._link_to
             )
