@@ -104,7 +104,7 @@ async def test_work_per_agent_does_not_grow_with_the_agents(mesh, history, is_bu
 @pytest.mark.parametrize("is_burst", [True, False])
 @pytest.mark.parametrize("history", ["alone", "with a sibling"])
 @unhurried
-async def test_agents_that_no_sibling_knows_share_one_survey_and_need_no_fetch(mesh, history, is_burst, count):
+async def test_agents_that_no_sibling_knows_share_one_lookup_and_need_no_fetch(mesh, history, is_burst, count):
     counts = await first_messages(mesh, count, history, is_burst)
     assert counts["Fetch.__init__"] == 0
     assert counts["SimulatedMachineHome.inbox_index_of"] <= 1

@@ -1,16 +1,16 @@
-"""An inbox follows its agent between the nodes of a machine that have generated names.
+"""Moves an agent's durable messages to its new node, when the agent restarts under another generated node name.
 
-Whole sequences move, with their numbers and producers. So the new node keeps their order, and recognizes a message that
-its sender repeats, exactly as the former node would have. The rules are in docs/spec/07-durable.md, section 9.
+Whole sequences move, with their numbers and producers. The new node therefore keeps their order, and detects duplicates
+exactly as the former node would have. The protocol is specified in docs/spec/07-durable.md, section 9.
 
-    the agent's node                               a former node
+    the agent's node                               the former node
                                      <- OFFER      It has messages for the agent.
     It holds new batches back.       FETCH ->
     It commits a page.               <- PAGE
                                      STORED ->     After the last page, it deletes its copies.
     It delivers to the agent.        <- DONE
 
-Nothing is handled until only one journal has it, so an interrupted move simply starts again, in either direction.
+No message is delivered while both journals have it, so an interrupted move can restart, in either direction.
 """
 
 from __future__ import annotations
@@ -53,24 +53,27 @@ from zmesh.messaging.runtime import NodeRuntime
 # During a move, unanswered requests are repeated at this interval.
 POLL_S: Final = 0.1
 OFFER_S: Final = 1.0
-# Work that concerns all moves, or all agents of the index, pauses for this long per agent. That limits its CPU share.
+# Work that visits all moves, or the whole index, is delayed by this much per agent, to limit its share of the CPU.
 PAUSE_PER_AGENT_S: Final = 0.0002
-# At most this many fetches ask at a time. With more, each would be so slow that it could time out.
+# At most this many fetches send requests concurrently. With more, each would be so slow that it could time out.
 MAX_ASKING: Final = 128
-# Together, they repeat at most one request in this time, because repeats would keep a slow sibling from answering.
+# All fetches together repeat at most one request per interval, so that retries cannot overload a slow sibling.
 REPEAT_GAP_S: Final = 0.0125
-# A move is given up after this long without progress, so that a suspended program cannot block another one.
+# A move is abandoned after this long without progress, so that a suspended program cannot block another one.
 MOVE_TIMEOUT_S: Final = 15.0
-# The report of a fetch that was given up ends with one of these.
+# The incident of an abandoned fetch ends with one of these remedies.
 STUCK: Final = "check whether that node's program is suspended or stuck"
 SHORT_TTL: Final = f"their TTL allows no longer wait, so use a longer one if the order matters, and {STUCK}"
 
-# A move gets the messages about its agent through a queue of (node, message). None only ends the current poll.
+# A move receives its protocol messages through a queue of (node, message). None only wakes the move's task.
 Received = asyncio.Queue[tuple[str, InboxMove] | None]
 
 
 class Fetch:
-    """What the agent's node knows of one fetch, and when the TTLs of the messages that it holds back end it."""
+    """The state of one fetch on the agent's node: the siblings' answers, and the deadlines.
+
+    The agent's other messages wait during a fetch, so their TTLs can end it before its timeout.
+    """
 
     def __init__(self, request: InboxMove, lasts_until: float) -> None:
         self.request = request
@@ -83,7 +86,7 @@ class Fetch:
 
     @property
     def ends_at(self) -> float:
-        """When to give up for a TTL. A hand-over is not interrupted, because its pages would be handled twice."""
+        """When a TTL ends the fetch. A hand-over is never interrupted, because its pages would be handled twice."""
         if any(name not in self.answers for name in self.handing_over):
             return inf
         return max(self.ttl_deadline, self._lasts_until)
@@ -92,11 +95,13 @@ class Fetch:
 class InboxMoves:
     """Fetches an agent's sequences from this node's siblings, before the agent gets any durable message here.
 
+    A *move* is a fetch on the agent's node, and a hand-over on the former node. This class does both.
+
     Each agent has at most one move at a time, in one direction, and gets no durable message meanwhile. Otherwise two
     nodes could each delete their copies because the other has them.
 
-    Most agents have no sequence elsewhere. One *survey* of the siblings' files shows that for all agents that have
-    registered so far, and only the others need a fetch.
+    Most agents have no sequence on a sibling. The first message therefore triggers one lookup in the siblings' files,
+    for all agents that have registered so far. Only the agents that it finds there need a fetch.
     """
 
     def __init__(
@@ -109,7 +114,7 @@ class InboxMoves:
         ready_agents: Container[int],
         on_moved: Callable[[], None],
     ) -> None:
-        """Without a ``machine``, this node only gives messages away. ``on_moved`` is called soon after a move."""
+        """Without a ``machine``, this node never fetches. ``on_moved`` is called soon after a move."""
         self._runtime = runtime
         self._locator = locator
         self._inbox = inbox
@@ -122,18 +127,18 @@ class InboxMoves:
         self._moves: dict[int, asyncio.Task[None]] = {}
         self._received: dict[int, Received] = {}
         self._fetches: dict[int, Fetch] = {}
-        # These fetches only read the siblings' files, until it is their turn to ask.
+        # These fetches exceed ``MAX_ASKING``. They read the siblings' files, but send no requests yet.
         self._queued: OrderedDict[int, None] = OrderedDict()
         self._progress_at = -inf
-        # These ready agents wait for the next survey, and for the current one.
-        self._unsurveyed: dict[int, None] = {}
-        self._surveyed: dict[int, None] = {}
-        # The latest task of each kind of work that concerns many agents.
+        # These ready agents wait for the next lookup, and for the current one.
+        self._next_lookup: dict[int, None] = {}
+        self._current_lookup: dict[int, None] = {}
+        # The latest task of each kind of background work.
         self._background: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
-        # No sibling has anything for these agents of this node.
+        # These local agents need no fetch, because no sibling has a sequence for them.
         self.complete: set[int] = set()
-        # For other agents, this says whether to store the batches that have waited. Later batches need a new fetch.
+        # After an incomplete fetch, this says whether to store the batches that have waited. Later ones fetch again.
         self.may_store_once: dict[int, bool] = {}
 
     async def save_index(self) -> None:
@@ -146,7 +151,7 @@ class InboxMoves:
             task.cancel()
 
     def serve(self, agent_id: int) -> None:
-        """Start or stop delivering to an agent that has become ready, or is not ready any more."""
+        """Start or stop delivering to an agent, after it has entered or left ``ready_agents``."""
         self._mark_incomplete(agent_id)
         self.may_store_once.pop(agent_id, None)
         is_ready = agent_id in self._ready_agents
@@ -157,19 +162,22 @@ class InboxMoves:
             elif self._inbox.machine.has_messages(agent_id):
                 self._start_fetch(agent_id)
             elif not self._locator.has_random_id(agent_id):
-                self._unsurveyed[agent_id] = None
+                self._next_lookup[agent_id] = None
         self._inbox.serve(agent_id, is_present=is_ready and agent_id not in self._moves)
 
     def refused_among(self, agent_ids: Iterable[int]) -> list[int] | None:
-        """Return the agents whose new messages must go back to their sender, or None to wait for ``on_moved``."""
+        """Return the agents whose new messages must go back to their sender.
+
+        None means that a lookup or a move must finish first. The caller asks again after ``on_moved``.
+        """
         refused = []
         must_wait = False
         for agent_id in agent_ids:
             if self._new_home(agent_id) or self.may_store_once.get(agent_id) is False:
                 refused.append(agent_id)
                 continue
-            if self._index is not None and (agent_id in self._unsurveyed or agent_id in self._surveyed):
-                self._ensure_running("survey", partial(self._survey, self._index))
+            if self._index is not None and (agent_id in self._next_lookup or agent_id in self._current_lookup):
+                self._ensure_running("lookup", partial(self._look_up, self._index))
                 must_wait = True
             elif agent_id not in self.complete and agent_id not in self.may_store_once:
                 self._start_fetch(agent_id)
@@ -177,7 +185,7 @@ class InboxMoves:
         return None if must_wait else refused
 
     def limit_fetch(self, agent_id: int, deadline: float) -> None:
-        """Have an agent's fetch, if any, stop waiting for siblings at ``deadline``, which a message's TTL has set."""
+        """End an agent's fetch, if it has one, by ``deadline``, so that a waiting message does not expire."""
         fetch = self._fetches.get(agent_id)
         if fetch is not None and deadline < fetch.ttl_deadline:
             fetch.ttl_deadline = deadline
@@ -208,8 +216,8 @@ class InboxMoves:
 
     def _mark_incomplete(self, agent_id: int) -> None:
         self.complete.discard(agent_id)
-        self._unsurveyed.pop(agent_id, None)
-        self._surveyed.pop(agent_id, None)
+        self._next_lookup.pop(agent_id, None)
+        self._current_lookup.pop(agent_id, None)
 
     def _ensure_running(self, kind: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if not self._is_closed and (kind not in self._background or self._background[kind].done()):
@@ -251,15 +259,17 @@ class InboxMoves:
 
     # -- on the agent's node -------------------------------------------------------------------------------------------
 
-    async def _survey(self, index: InboxIndex) -> None:
-        self._surveyed = self._unsurveyed
-        self._unsurveyed = {}
+    async def _look_up(self, index: InboxIndex) -> None:
+        self._current_lookup = self._next_lookup
+        self._next_lookup = {}
         try:
-            await index.claim(self._surveyed)
+            await index.claim(self._current_lookup)
             files = (await index.siblings.read()).values()
-            self.complete.update(each for each in self._surveyed if not any(may_know(file, each) for file in files))
+            for agent_id in self._current_lookup:
+                if not any(may_know(file, agent_id) for file in files):
+                    self.complete.add(agent_id)
         finally:
-            self._surveyed = {}
+            self._current_lookup = {}
             if not self._is_closed:
                 self._runtime.loop.call_soon(self._on_moved)
 
@@ -308,7 +318,7 @@ class InboxMoves:
     async def _poll(
         self, fetch: Fetch, missing: Mapping[str, SiblingFile], machine: MachineJournals, timeout_s: float
     ) -> None:
-        """Ask the missing siblings once, and wait for their answers, or for the turn of a queued fetch."""
+        """Ask the missing siblings once, and wait for their answers. A queued fetch waits for its turn instead."""
         agent_id = fetch.request.to_agent
         for name, file in missing.items():
             if await self._ask(name, file, fetch.request, machine):
@@ -323,7 +333,7 @@ class InboxMoves:
             fetch.gives_up_at = self._progress_at + timeout_s
 
     async def _limit_by_stored_messages(self, agent_id: int) -> None:
-        """Take the TTLs in this node's inbox into account, because a fetch also holds back those messages."""
+        """Limit a fetch by the TTLs of the messages in this node's inbox, because those wait for it too."""
         with suppress(JournalError):
             await self._inbox.wait_until_stored(agent_id)
         machine = self._inbox.machine
@@ -333,7 +343,7 @@ class InboxMoves:
             self.limit_fetch(agent_id, wait_deadline(self._runtime.clock(), expiries))
 
     async def _ask(self, name: str, file: SiblingFile, request: InboxMove, machine: MachineJournals) -> bool:
-        """Ask a sibling for an agent's sequences. Returns True if there is no answer to wait for."""
+        """Get an agent's sequences from a sibling's file, or request them. Returns True if that sibling is done."""
         if isinstance(file, JournalSummary):
             if request.to_agent in file.agents_with_messages:
                 machine.check_soon()
@@ -353,7 +363,7 @@ class InboxMoves:
         return False
 
     async def _store_answers(self, fetch: Fetch, asked: Iterable[str]) -> bool:
-        """Store what arrives, until all have answered or are silent. Returns whether anything has arrived."""
+        """Store pages and answers, until all siblings have answered or a poll times out. Returns whether any came."""
         request = fetch.request
         answers = fetch.answers
         has_progressed = False
@@ -399,7 +409,7 @@ class InboxMoves:
     # -- on a former node ----------------------------------------------------------------------------------------------
 
     def offer_soon(self) -> None:
-        """Call this when agents may have moved, or when absent agents have got messages."""
+        """Offer stored messages to their agents' new nodes. Call this when agents move, or absent ones get messages."""
         if self._inbox.machine.sequences:
             self._ensure_running("offer", self._offer)
 
@@ -426,7 +436,7 @@ class InboxMoves:
             await asyncio.sleep(OFFER_S)
 
     def _answer_fetch(self, node_id: str, request: InboxMove) -> None:
-        """Answer if that is possible now. The request is repeated until then."""
+        """Refuse the fetch, or begin the hand-over. A request that comes too early is ignored, and is repeated."""
         agent_id = request.to_agent
         is_busy = self._inbox.machine.is_delivering(agent_id) or self._inbox.is_storing_for(agent_id)
         if self._is_here(agent_id):
@@ -465,7 +475,7 @@ class InboxMoves:
             await index.save()
 
     async def _send_page(self, node_id: str, request: InboxMove, sequences: list[MovedSequence]) -> None:
-        """Return when the agent's node has committed a page. Raises ``TimeoutError``, also if the agent has left."""
+        """Send a page, and wait until it is committed. Raises ``TimeoutError``, also if the agent leaves its node."""
         agent_id = request.to_agent
         page_id = next(self._ids)
         self._acks.send_move(node_id, InboxMove(MoveStep.PAGE, agent_id, request.request_id, page_id, sequences))
@@ -485,7 +495,7 @@ async def _next_within(queue: Received, timeout_s: float) -> tuple[str, InboxMov
 
 
 class OutgoingSequence:
-    """The waiting messages of one sequence, as a former node sends them."""
+    """Splits the waiting messages of one sequence into the pages of a hand-over."""
 
     def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, key: SequenceKey) -> None:
         self._runtime = runtime
@@ -493,14 +503,15 @@ class OutgoingSequence:
         self._key = key
         self.spans = sorted(inbox.machine.waiting_spans(key), key=lambda span: span.first)
         self.end = end_of(inbox, key)
-        # The sequence ends at this number here, once the messages have moved.
+        # The sequence's last number on this node, after the messages have moved.
         self.remaining_last = self.end.last
 
     async def plan(self) -> None:
         """Choose ``remaining_last``. Raises ``JournalError``.
 
-        This node must forget that it has had the work items. It would otherwise report them as gone, and their sender
-        would tell the new node to drop them. If a later dead letter needs its number, they stop being reassignable.
+        The sequence is truncated before its first work item. This node would otherwise report the items as gone, and
+        their sender would tell the new node to drop them. A later dead letter prevents the truncation, because it keeps
+        its number. The items then move as ordinary messages, which cannot be reassigned.
         """
         first_item = next((span.first for span in self.spans if span.is_reassignable), None)
         if first_item is None:
@@ -526,7 +537,7 @@ class OutgoingSequence:
         yield page
 
     async def read(self, page: list[ReceivedSpan]) -> MovedSequence:
-        """Read a page, without what has expired meanwhile. The journal reports damaged rows, and leaves them out."""
+        """Read a page's payloads. Expired messages are left out, and so are damaged rows, which the journal reports."""
         payloads = await read_payloads(self._inbox.table, [span.row for span in page])
         moved = []
         for span in page:
