@@ -12,11 +12,14 @@ group after their publisher ``desk/till`` had stopped, and left a bookmark.
 import pytest
 
 import zmesh
+from tests.messaging.durable.real.test_moves import get_stuck
 from tests.released.test_format_11 import CAUSAL
 from tests.released.test_stored import NEXT_DAY, printed_by
 from tests.support.real_meshes import PATIENCE_S, run, until
 
 ABSENT, INTERRUPTED = 7, 8
+DRIVER = 21
+DRIVE = zmesh.Capability("drive", node="desk")
 UNHANDLED = [4, 5, 6, 7, 8, 9]
 VISITS = {"plain": 3, "killed": 4}
 
@@ -83,6 +86,35 @@ async def check_home(home, visits):
 @pytest.mark.parametrize("name", VISITS)
 def test_the_homes_of_0_10_open_whole(unpack, name):
     run(check_home(unpack("a731fc87/homes.tar.gz", NEXT_DAY) / name, VISITS[name]))
+
+
+async def add_messages_that_name_a_node(home):
+    """Pass rows of format 14 through the outbox of ``desk/2``, and leave them in the inbox of ``desk/3``."""
+    async with open_node(home, "desk/2") as planner, open_node(home, "desk/3") as robot:
+        await robot.register_agent(DRIVER, ["drive"], get_stuck)
+        await planner.registry.wait_for_agent(DRIVER)
+        sender = await planner.register_agent()
+        for payload in b"left", b"right":
+            await (await sender.send(DRIVE, payload, durable=True)).delivered()
+
+
+async def check_messages_of_both_formats(home):
+    got = []
+    async with open_node(home) as desk:
+        await check_messages(desk)
+        # Only the added field keeps the messages from an agent that has their receiver's id, but not its capability.
+        agent = await desk.register_agent(DRIVER, handler=lambda message: got.append(message.payload))
+        await (await agent.send(DRIVER, b"by id", durable=True)).handled()
+        assert got == [b"by id"]
+        agent.capabilities = ["drive"]
+        await until(lambda: len(got) == 3, "the messages that name a node have arrived")
+    assert got == [b"by id", b"left", b"right"]
+
+
+def test_the_journals_of_0_10_take_rows_of_format_14_and_open_whole_again(unpack):
+    home = unpack("a731fc87/homes.tar.gz", NEXT_DAY) / "plain"
+    run(add_messages_that_name_a_node(home))
+    run(check_messages_of_both_formats(home))
 
 
 def test_the_backup_of_0_10_restores_whole(unpack):
