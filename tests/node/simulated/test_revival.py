@@ -677,10 +677,29 @@ async def test_first_retained_value_includes_the_disk_of_a_sibling_that_starts_t
     assert await asyncio.gather(*(read() for _ in range(3))) == [{21}] * 3
 
 
-@pytest.mark.parametrize("pause_s", [0.25, 0.3, 0.35])
+class OnlyDeskEpochTracker(EpochTracker):
+    """Lets only desk read the epoch, and begins no new one. All other nodes keep guessing the placement."""
+
+    def __init__(self, strong, channel, own, *others):
+        super().__init__(strong, channel, own, *others)
+        self.is_desk = own == "desk"
+
+    async def follow_epochs(self):
+        await (super().follow_epochs() if self.is_desk else asyncio.Event().wait())
+
+    async def write(self, *_arguments):
+        return False
+
+
+@pytest.mark.parametrize("delay_s", [0.5, 0.8])
 @directed
-async def test_first_retained_value_is_right_while_its_server_guesses_the_placement(mesh, pause_s):
-    """The only voter learns first that it is the only replica, and so stops passing its data to the others."""
+async def test_first_retained_value_is_right_while_its_server_guesses_the_placement(mesh, monkeypatch, delay_s):
+    """The reader is the only replica, so it reads at once. The servers have its digests, but not yet its writes."""
+
+    class LateReplicator(Replicator):
+        def receive(self, node_id, payload):
+            asyncio.get_running_loop().call_later(delay_s, super().receive, node_id, payload)
+
     desk, lamp, shed = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
     writer, *peers = [await start(mesh, machine) for machine in (desk, lamp, shed)]
     await writer.put("plan", b"open", QUORUM)
@@ -692,10 +711,11 @@ async def test_first_retained_value_is_right_while_its_server_guesses_the_placem
     await writer.call(set_all_rooms, writer.network, 21)
     await asyncio.sleep(0.1)
     await writer.stop()
-    await start(mesh, lamp)
-    await asyncio.sleep(2.2 + pause_s)
-    await start(mesh, shed)
-    await asyncio.sleep(pause_s)
+    monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", OnlyDeskEpochTracker)
+    for machine in lamp, shed:
+        await start(mesh, machine)
+        await asyncio.sleep(3)
+    monkeypatch.setattr("zmesh.state.weak.store.Replicator", LateReplicator)
     reader = await start(mesh, desk)
     assert await reader.call(first_values, reader.network) == {21}
 
