@@ -97,7 +97,7 @@ class PeerFinder:
         self._dials_first_only = bool(local_nodes)
         if local_nodes:
             self._tasks.spawn(self._dial_later(local_nodes[1:MAX_LOCAL_NODES]), "dialling of local nodes")
-        self._dial_local_nodes()
+        self._dial(local_nodes[:1])
         self._peer_cache = PeerCache(
             self._home,
             self._registry,

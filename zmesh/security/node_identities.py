@@ -295,6 +295,9 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
 # ``CACHE_PER_NODE_S`` multiplied by the number of nodes.
 CACHE_ABOVE_NODES = 8
 CACHE_PER_NODE_S = 0.1
+# It is also cached in a home with many directories of stopped nodes, because each costs a system call.
+CACHE_ABOVE_DIRECTORIES = 100
+CACHE_PER_DIRECTORY_S = 0.0001
 
 
 class NodeStore:
@@ -334,6 +337,14 @@ class NodeStore:
         """Whether a node has a file. Only ``names`` reports a directory that cannot be searched."""
         return os.access(self.file_of(name, file), os.F_OK)
 
+    def version_of(self, name: str, file: str) -> tuple[int, int] | None:
+        """The modification time in nanoseconds and the size of a node's file, or None if they cannot be read."""
+        try:
+            status = os.stat(self.file_of(name, file))
+        except OSError:
+            return None
+        return status.st_mtime_ns, status.st_size
+
     def read(self, name: str, file: str) -> bytes:
         """Read a node's file that has no secret, without the checks of ``read_private``. Raises ``OSError``."""
         descriptor = open_private(self.file_of(name, file), os.O_RDONLY)
@@ -354,8 +365,10 @@ class NodeStore:
 
     def names_with(self, *files: str) -> list[str]:
         """The names of the stored nodes that have one of these files, sorted."""
+        return self._names_among(self._entries(), *files)
+
+    def _names_among(self, entries: list[str], *files: str) -> list[str]:
         found: set[str] = set()
-        entries = self._entries()
         for file in files:
             found.update(entry for entry in entries if os.access(f"{self._prefix}{entry}{os.sep}{file}", os.F_OK))
         return sorted(filter(self.is_stored, (entry.replace("+", "/") for entry in found)))
@@ -505,12 +518,13 @@ class NodeStore:
 
         Detecting crashed nodes requires that lock. If the lock is busy, the result may therefore include crashed nodes.
 
-        When many nodes are running, the result is cached briefly. Each node may call this method, and each call reads
+        When the home has many nodes, the result is cached briefly. Each node may call this method, and each call reads
         the files of all nodes, so the total cost would otherwise be quadratic.
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
-        names = self.names_with(ANNOUNCEMENT)
+        entries = self._entries()
+        names = self._names_among(entries, ANNOUNCEMENT)
         guard = FileLock(self._directory / GUARD)
         try:
             if guard.try_acquire():
@@ -518,10 +532,17 @@ class NodeStore:
         finally:
             guard.release()
         running = self._announced(names)
+        self._cached_running = list(running)
         if len(running) > CACHE_ABOVE_NODES:
-            self._cached_running = list(running)
             self._cache_expires_at = time.monotonic() + CACHE_PER_NODE_S * len(running)
+        elif len(entries) > CACHE_ABOVE_DIRECTORIES:
+            self._cache_expires_at = time.monotonic() + CACHE_PER_DIRECTORY_S * len(entries)
         return running
+
+    def after_announcement(self) -> None:
+        """Make ``running_at_once`` look again. Of two nodes that start together, at least one then finds the other."""
+        if len(self._cached_running) <= CACHE_ABOVE_NODES:  # Otherwise they meet through the listed nodes.
+            self._cache_expires_at = 0.0
 
     def _announced(self, names: Iterable[str]) -> list[RunningNode]:
         return [node for node in map(self.announcement, names) if node is not None]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import os
 from collections.abc import Callable, Collection, Container, Coroutine, Hashable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -29,6 +28,7 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.storage import Holders
 
 STATE_FILE: Final = StateFiles.of(Path()).weak.name
+JOURNAL_LOG: Final = f"{JOURNAL}-wal"
 HOLDERS_FILE: Final = "holders.json"
 INBOX_INDEX_FILE: Final = "inbox.json"
 
@@ -82,19 +82,23 @@ class KeystoreMachine:
         names = [name for name in names if name in with_state or nodes.has(name, JOURNAL)]
         if not names:
             return []
-        others = [name for name in names if machine_of(name) != machine]
+        others = {name for name in names if machine_of(name) != machine}
         revoked = self._keystore.revoked_among(others) if others else set()
         with nodes.guard():
-            return [self._describe(name, has_state=name in with_state) for name in names if name not in revoked]
+            return [
+                self._describe(name, has_state=name in with_state, is_on_machine=name not in others)
+                for name in names
+                if name not in revoked
+            ]
 
-    def _describe(self, name: str, *, has_state: bool) -> NodeDirectory:
+    def _describe(self, name: str, *, has_state: bool, is_on_machine: bool) -> NodeDirectory:
         try:
             use = self._nodes.use_of(name)
             # A missing or damaged record only costs a revival, which writes a new one.
             stored = self._read_if_current(name, HOLDERS_FILE, _decode_holders) if has_state else None
             holders = None if stored is None else stored.holders
             # The messages of another machine name always wait for that name.
-            is_named_by_user = machine_of(name) != machine_of(self._own) or self.is_named_by_user(name)
+            is_named_by_user = not is_on_machine or self.is_named_by_user(name)
             return NodeDirectory(name, use, is_named_by_user, has_state, holders, self._journal_version_of(name))
         except KeystoreError as error:
             return NodeDirectory(name, NameUse.FREE, error=str(error))
@@ -108,14 +112,11 @@ class KeystoreMachine:
         return stored if is_current else None
 
     def _journal_version_of(self, name: str) -> Hashable:
-        """A value that changes when a process writes to a journal. A killed one may leave only a write-ahead log."""
-        version = []
-        for file in (JOURNAL, f"{JOURNAL}-wal"):
-            if self._nodes.has(name, file):
-                with suppress(OSError):  # Reading the journal reports the error.
-                    status = os.stat(self._nodes.file_of(name, file))
-                    version.append((status.st_size, status.st_mtime_ns))
-        return tuple(version) or None
+        """A value that changes when a process writes to a journal. A killed one may have changed only its log."""
+        version = self._nodes.version_of(name, JOURNAL)
+        if version is None or not self._nodes.has(name, JOURNAL_LOG):
+            return version
+        return version, self._nodes.version_of(name, JOURNAL_LOG)
 
     def is_named_by_user(self, name: str) -> bool:
         if "/" in name:
