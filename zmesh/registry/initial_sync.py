@@ -28,7 +28,7 @@ MAX_POLL_INTERVAL_S: Final = 0.5
 # A caller waits at most this long for a *reload*, in which a supervisor replaces all its workers. The limit is needed
 # because the workers' startup code may hang.
 MAX_RELOAD_S: Final = 30.0
-# First reads wait this long for a node that has deferred the revival of its siblings. Its event loop may be blocked.
+# First reads wait this long for each next revival by a node that has deferred them. Its event loop may be blocked.
 DEFERRED_STATE_S: Final = 30.0
 # A starting node holds published events for its own subscribers for this long. The wait needs a limit, because the
 # startup code may itself be the publisher.
@@ -262,8 +262,20 @@ class InitialSync:
         return bool(self._deferring_processes())
 
     async def wait_for_deferred_state(self) -> bool:
-        """Wait while ``is_state_deferred``. Returns False at the timeout, after which those nodes no longer count."""
-        await self._wait(lambda: not self.is_state_deferred(), DEFERRED_STATE_S)
+        """Wait while ``is_state_deferred``. Returns False at the timeout, after which those nodes no longer count.
+
+        Each revived node that appears restarts the timeout once, because a machine can have any number of them.
+        """
+        seen: set[str] = set()
+
+        def newly_revived() -> set[str]:
+            return {name for name, node in self._registry.table.nodes.items() if node.record.is_revived} - seen
+
+        while True:
+            seen.update(newly_revived())
+            await self._wait(lambda: not self.is_state_deferred() or bool(newly_revived()), DEFERRED_STATE_S)
+            if not (self.is_state_deferred() and newly_revived()):
+                break
         overdue = self._deferring_processes()
         self._overdue_state |= overdue
         return not overdue

@@ -7,6 +7,7 @@ import shutil
 import threading
 import time
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -219,14 +220,12 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
         await billing.topic("orders", str).subscribe(queue="billing", durable=True)
     incarnations = {path: path.read_text() for path in home.glob("*/nodes/job-*/incarnation")}
 
-    # The journal with the group comes last, and the disk is slow beyond the first few.
+    # The journal with the group comes last. With many journals, the disk is so slow that the start can wait for none.
     summarize = KeystoreMachine.summarize_journal
-    names = []
     has_joined = threading.Event()
 
     def summarize_slowly(machine, name, **options):
-        names.append(name)
-        if len(names) > MAX_NAMED_JOURNALS:
+        if jobs > MAX_NAMED_JOURNALS:
             assert has_joined.wait(PATIENCE_S)
         return summarize(machine, name, **options)
 
@@ -240,6 +239,25 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
         assert (await orders.receive(PATIENCE_S)).value == "tea"
     assert len(incarnations) == jobs
     assert {path: path.read_text() for path in incarnations} == incarnations
+
+
+@pytest.mark.parametrize(("directories", "is_cached"), [(10, False), (1000, True)])
+@in_loop
+async def test_running_nodes_are_listed_again_after_an_announcement(home, monkeypatch, directories, is_cached):
+    async with Mesh(home) as mesh:
+        node = node_of(await mesh.node("planner"))
+        for number in range(directories):
+            directory(home, f"job-{number}").mkdir()
+        claim = Keystore(home, "default").claim("reporter", client=False, now_ms=now_ms())
+        with monkeypatch.context() as patch:
+            patch.setattr("zmesh.security.node_identities.time", SimpleNamespace(monotonic=lambda: 1.0))
+            node.home.local_nodes()
+            claim.announce([])
+            counts = [len(node.home.local_nodes())]
+            node.own_record.write_address_file()
+            counts.append(len(node.home.local_nodes()))
+        claim.release()
+    assert counts == [1 if is_cached else 2, 2]
 
 
 @in_loop

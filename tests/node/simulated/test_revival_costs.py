@@ -8,10 +8,12 @@ from tests.node.simulated.test_revival import QUORUM, Program, first_values, rev
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel
+from zmesh.node.revival.first_reads import RECOVERY_S
 from zmesh.node.revival.revived_node import run_revived
 from zmesh.node.revival.reviver import MAX_RUNS
 from zmesh.registry.initial_sync import DEFERRED_STATE_S, InitialSync
-from zmesh.testing.environment.machine import SimulatedMachine
+from zmesh.testing.environment.machine import SimulatedMachine, SimulatedMachineHome
+from zmesh.tools.node_lifecycle import recover_machine_state
 
 
 def has_store(program):
@@ -243,6 +245,106 @@ async def test_killed_nodes_are_revived_once_and_few_at_a_time(mesh, jobs):
         assert mesh.now - began < 3 + jobs / 4
         await reader.stop()
     assert (len(desk.revivals), desk.revived_by.peak) == (jobs, min(jobs, MAX_RUNS))
+
+
+@pytest.mark.parametrize(("jobs", "delay_s"), [(7, 17), (13, 10.5)])
+@pytest.mark.parametrize("kind", ["own", *PEERS])
+@directed
+async def test_first_read_waits_for_as_long_as_the_revivals_make_progress(mesh, monkeypatch, kind, jobs, delay_s):
+    desk = SimulatedMachine(mesh, "desk")
+    await leave_killed_jobs(mesh, desk, jobs)
+    delay_revivals(monkeypatch, delay_s)
+    reader = await start(mesh, desk)
+    began = mesh.now
+    if kind in PEERS:
+        reader = await PEERS[kind](mesh, desk)
+    assert await asyncio.gather(*(reader.get(f"result-{number}") for number in range(jobs))) == [b"done"] * jobs
+    assert mesh.now - began > RECOVERY_S
+
+
+async def start_with_stored_state(mesh, monkeypatch, jobs, delay_s):
+    """Return a program that begins to revive the killed jobs while it joins, and when it began to join."""
+    desk = SimulatedMachine(mesh, "desk")
+    first = await start(mesh, desk)
+    await first.put("plan", b"done")
+    await first.stop()
+    host = desk.hosts.pop("desk")
+    await leave_killed_jobs(mesh, desk, jobs)
+    desk.hosts["desk"] = host
+    delay_revivals(monkeypatch, delay_s)
+    began = mesh.now
+    return await start(mesh, desk), began
+
+
+@directed
+async def test_start_leaves_the_rest_of_a_long_recovery_to_the_first_read(mesh, monkeypatch):
+    reader, began = await start_with_stored_state(mesh, monkeypatch, jobs=4, delay_s=25)
+    assert RECOVERY_S <= mesh.now - began < RECOVERY_S + 3
+    assert await asyncio.gather(*(reader.get(f"result-{number}") for number in range(4))) == [b"done"] * 4
+
+
+@directed
+async def test_node_command_waits_for_deferred_state_no_longer_than_a_start(mesh, monkeypatch):
+    desk = SimulatedMachine(mesh, "desk")
+    await leave_killed_jobs(mesh, desk, 4)
+    delay_revivals(monkeypatch, 25)
+    program = await start(mesh, desk)
+    began = mesh.now
+    await program.call(recover_machine_state, program.network)
+    assert RECOVERY_S <= mesh.now - began < RECOVERY_S + 3
+
+
+@directed
+async def test_first_read_gives_up_when_the_revivals_stop_making_progress(mesh, monkeypatch, caplog):
+    async def run_unless_stuck(revival, *arguments):
+        await asyncio.sleep(100 if revival.name == "desk/job-0" else 20)
+        await run_revived(revival, *arguments)
+
+    desk = SimulatedMachine(mesh, "desk")
+    await leave_killed_jobs(mesh, desk, 2)
+    monkeypatch.setattr("zmesh.testing.environment.machine.run_revived", run_unless_stuck)
+    reader = await start(mesh, desk)
+    began = mesh.now
+    assert await reader.get("result-1") == b"done"
+    assert 20 + RECOVERY_S <= mesh.now - began < 23 + RECOVERY_S
+    assert "desk/job-0 has not handed over its state" in caplog.text
+
+
+@directed
+async def test_busy_program_repeats_no_hand_over_that_another_one_has_done_meanwhile(mesh, monkeypatch):
+    async def run_first_ones_later(*arguments):
+        if len(desk.revivals) <= MAX_RUNS:
+            await asyncio.sleep(10)
+        await run_revived(*arguments)
+
+    desk = SimulatedMachine(mesh, "desk")
+    await leave_killed_jobs(mesh, desk, 12)
+    monkeypatch.setattr("zmesh.testing.environment.machine.run_revived", run_first_ones_later)
+    busy = await start(mesh, desk)
+    reading = asyncio.ensure_future(busy.get("result-11"))
+    await asyncio.sleep(1)
+    await start(mesh, desk)
+    assert (await reading, len(desk.revivals)) == (b"done", 12)
+
+
+@pytest.mark.parametrize("jobs", [20, 60])
+@directed
+async def test_recovery_reads_each_directory_a_bounded_number_of_times(mesh, monkeypatch, jobs):
+    desk = SimulatedMachine(mesh, "desk")
+    await leave_killed_jobs(mesh, desk, jobs)
+    scan = SimulatedMachineHome.scan
+    reads = []
+
+    def count_reads(*arguments, **options):
+        directories = scan(*arguments, **options)
+        if len(desk.revivals) < jobs:
+            reads.extend(directories)
+        return directories
+
+    monkeypatch.setattr(SimulatedMachineHome, "scan", count_reads)
+    reader = await start(mesh, desk)
+    assert await asyncio.gather(*(reader.get(f"result-{number}") for number in range(jobs))) == [b"done"] * jobs
+    assert len(reads) < 16 * jobs
 
 
 @directed

@@ -8,6 +8,7 @@ from collections.abc import Container
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
+from zmesh.base.process.tasks import race
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.revival.siblings import Sibling, Siblings
 from zmesh.registry.initial_sync import InitialSync
@@ -22,7 +23,7 @@ logger = logging.getLogger("zmesh.node")
 
 # The directories are read at this interval while a reader may be waiting.
 RECOVERY_POLL_S: Final = 0.05
-# A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
+# A start waits at most this long for the state of stopped nodes. First reads wait this long for each next hand-over.
 RECOVERY_S: Final = 30.0
 # A start stops waiting if silent peers keep the revivals from beginning for this long. First reads continue to wait.
 SILENT_PEERS_S: Final = 3.0
@@ -76,7 +77,11 @@ class FirstReads:
         self.program_may_start = asyncio.Event()
         now = self._clock()
         self._peers_due_at = now + runtime.with_min_wait(SILENT_PEERS_S)
-        self._recovery_ends_at = now + runtime.with_min_wait(RECOVERY_S)
+        self._start_ends_at = now + runtime.with_min_wait(RECOVERY_S)
+        self._recovery_ends_at = self._start_ends_at
+        # The stranded nodes of this recovery, and those of them that are no longer awaited.
+        self._stranded: set[str] = set()
+        self._finished: set[str] = set()
         self._sibling_wait_ends_at = now + SIBLING_WAIT_S
         weak.hold_first_reads(also_of_clients=True)
 
@@ -86,17 +91,22 @@ class FirstReads:
         return not self._may_defer or self._weak.is_in_use or len(self._table.records_up()) > 1
 
     async def recover_now(self) -> None:
-        """Defer nothing from now on, and wait for the state that was deferred."""
+        """Defer nothing from now on, and wait for the deferred state for as long as a start would."""
         self._may_defer = False
         if self.state is ReadState.DEFERRED:
-            await self._weak.wait_for_deferred_state()
+            await race(self._weak.wait_for_deferred_state(), asyncio.sleep(self._runtime.with_min_wait(RECOVERY_S)))
 
     def hold(self) -> None:
         if self.state in (ReadState.RELEASED, ReadState.DEFERRED):
             self.state = ReadState.CHECKING
-            self._recovery_ends_at = self._clock() + self._runtime.with_min_wait(RECOVERY_S)
+            self._stranded.clear()
+            self._finished.clear()
+            self._extend_recovery()
         self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
         self._weak.hold_first_reads(also_of_clients=False)
+
+    def _extend_recovery(self) -> None:
+        self._recovery_ends_at = self._clock() + self._runtime.with_min_wait(RECOVERY_S)
 
     def release(self) -> None:
         self._announce(has_deferred_state=False)
@@ -126,9 +136,11 @@ class FirstReads:
             self._weak.set_deferred(has_deferred_state)
 
     async def _recover(self, stranded: list[str]) -> None:
-        if self._siblings.absent and not self._initial_sync.is_complete() and self._clock() >= self._peers_due_at:
+        awaits_peers = bool(self._siblings.absent) and not self._initial_sync.is_complete()
+        if self._clock() >= self._start_ends_at or (awaits_peers and self._clock() >= self._peers_due_at):
             self.program_may_start.set()
         awaited = [name for name in stranded if self._is_worth_waiting_for(self._siblings.absent[name])]
+        self._note_progress(awaited)
         if self._clock() >= self._recovery_ends_at:
             for name in awaited[:MAX_WARNINGS]:
                 logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
@@ -137,6 +149,14 @@ class FirstReads:
             self.state = ReadState.RECOVERING
         else:
             await self._finish_recovery()
+
+    def _note_progress(self, awaited: list[str]) -> None:
+        """Each node extends the recovery only once, so a sibling that keeps crashing cannot hold the reads for ever."""
+        finished = self._stranded.difference(awaited, self._finished)
+        if finished:
+            self._finished |= finished
+            self._extend_recovery()
+        self._stranded.update(awaited)
 
     async def meet_siblings(self) -> None:
         """Wait for the nodes that start together with this one, because they may become replicas."""

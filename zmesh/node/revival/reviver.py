@@ -155,6 +155,7 @@ class Reviver:
     def _member_changed(self, name: str) -> None:
         self._mesh_changed()
         siblings = self._siblings
+        siblings.outdated.add(name)
         node = self._table.nodes.get(name)
         if node is None or node.is_self or node.record.client or not siblings.is_on_machine(name):
             return
@@ -183,10 +184,13 @@ class Reviver:
                 await self._siblings.scan()
             if self._own_record.current.has_unshared_writes:
                 self._checks.spawn(self._share_own_writes())
+            has_backlog = False
             while not self._is_finished():
                 self._update_other_names()
-                await self._siblings.scan_if_due()
-                await self._check()
+                # A full scan after each revival would take quadratic time. The last revivals get full scans again.
+                await self._siblings.scan_if_due(is_incremental=has_backlog)
+                stranded = await self._check()
+                has_backlog = self.first_reads.state is ReadState.RECOVERING and len(stranded) > MAX_RUNS
                 await self._siblings.wait_for_change(self._next_scan_at())
             self._stop_watching()
         finally:
@@ -218,7 +222,8 @@ class Reviver:
 
     # -- which nodes are needed ----------------------------------------------------------------------------------------
 
-    async def _check(self) -> None:
+    async def _check(self) -> list[str]:
+        """Start and stop revivals, and return the stranded nodes."""
         absent = self._siblings.absent
         is_state_needed = self.first_reads.is_state_needed
         if is_state_needed and any(each.is_on_machine and each.directory.has_state for each in absent.values()):
@@ -232,6 +237,7 @@ class Reviver:
             self._steer(run, absent.get(name), must_make_room=is_any_waiting)
         self._problems.update(self._clock(), absent, self.is_reserved)
         await self.first_reads.update(stranded)
+        return stranded
 
     def _find_stranded(self) -> list[str]:
         with_state = {name: each for name, each in self._siblings.absent.items() if each.directory.has_state}
@@ -349,6 +355,7 @@ class Reviver:
             revival.must_stop = True
             del self._runs[revival.name]
             self._problems.forward(revival)
+            self._siblings.outdated.add(revival.name)
             self._siblings.scan_soon()
 
     def _steer(self, run: _Run, sibling: Sibling | None, *, must_make_room: bool) -> None:

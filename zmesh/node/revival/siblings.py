@@ -24,8 +24,8 @@ from zmesh.security.node_identities import NameUse
 from zmesh.security.policy.enforcer import machine_of
 
 RETRY: Final = Backoff(1.0, 60.0)
-# A scan reads at most this many journals whose messages wait for their node's name. A home can have thousands, so the
-# others are read in the background, and only the users of durable queue groups wait for them.
+# A scan reads up to this many journals whose messages wait for their node's name. If there are more, all are read in
+# the background, and only the users of durable queue groups wait for them.
 MAX_NAMED_JOURNALS: Final = 8
 
 
@@ -93,6 +93,8 @@ class Siblings:
         self._changed = asyncio.Event()
         self.is_scan_due = False
         self._next_scan_at: float | None = None
+        # These nodes may have started or stopped since the last scan.
+        self.outdated: set[str] = set()
 
     def is_on_machine(self, name: str) -> bool:
         return machine_of(name) == machine_of(self._own)
@@ -115,14 +117,14 @@ class Siblings:
         except TimeoutError:
             self.is_scan_due = True
 
-    async def scan_if_due(self) -> None:
+    async def scan_if_due(self, *, is_incremental: bool) -> None:
         self._changed.clear()
         if self._next_scan_at is not None and self._clock() >= self._next_scan_at:
             self.is_scan_due = True
         while self.is_scan_due:
             self.is_scan_due = False
             self._next_scan_at = None
-            await self.scan()
+            await self.scan(is_incremental=is_incremental)
 
     async def journals(self) -> Mapping[str, JournalSummary | None]:
         """See ``MachineJournals``."""
@@ -160,26 +162,36 @@ class Siblings:
             return await in_thread(self._machine.identity_of, name)
         return None
 
-    async def scan(self) -> None:
+    async def scan(self, *, is_incremental: bool = False) -> None:
+        """An incremental scan skips the known directories that were free, and are not ``outdated``."""
         async with self._scanning:
+            unchanged = self._unchanged() if is_incremental else {}
+            self.outdated.clear()
             # Other parts of the node report a home directory that cannot be read at all.
             with suppress(KeystoreError):
                 found = await in_thread(
                     self._machine.scan,
-                    set(self.running),
+                    self.running.union(unchanged),
                     whole_home=self.includes_whole_home,
                     also=self.needed_other_names,
                 )
-                absent = {directory.name: self._update(directory) for directory in found}
+                absent = unchanged | {directory.name: self._update(directory) for directory in found}
                 unread = list(filter(self._must_read_journal, absent.values()))
                 named = [sibling for sibling in unread if not sibling.delivers]
-                for sibling in (*(each for each in unread if each.delivers), *named[:MAX_NAMED_JOURNALS]):
-                    await self._read_journal(sibling)
+                has_many_named = len(named) > MAX_NAMED_JOURNALS
+                for sibling in unread:
+                    if sibling.delivers or not has_many_named:
+                        await self._read_journal(sibling)
                 self.absent = absent
-                self._read_later(named[MAX_NAMED_JOURNALS:])
+                if has_many_named:
+                    self._read_later(named)
+
+    def _unchanged(self) -> dict[str, Sibling]:
+        free = (name for name, sibling in self.absent.items() if sibling.directory.use is NameUse.FREE)
+        return {name: self.absent[name] for name in free if name not in self.outdated}
 
     def _read_later(self, siblings: list[Sibling]) -> None:
-        if siblings and self._groups is not None and self._groups.keepers.has_machine_groups.is_set():
+        if self._groups is not None and self._groups.keepers.has_machine_groups.is_set():
             has_groups = self._groups.keepers.has_machine_groups
             has_groups.clear()
             self._tasks.spawn(self._read_journals(siblings)).add_done_callback(lambda _task: has_groups.set())
