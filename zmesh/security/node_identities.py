@@ -19,7 +19,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
@@ -356,12 +356,12 @@ class NodeStore:
         finally:
             os.close(descriptor)
 
-    def names(self, machine: str | None = None) -> list[str]:
+    def names(self, machine: str | None = None, skipped: Container[str] = ()) -> list[str]:
         """The names of the stored nodes, sorted. With ``machine``, only that name and those below it."""
         names = [entry.replace("+", "/") for entry in self._entries()]
         if machine is not None:
             names = [name for name in names if name.partition("/")[0] == machine]
-        return sorted(filter(self.is_stored, names))
+        return sorted(name for name in names if name not in skipped and self.is_stored(name))
 
     def names_with(self, *files: str) -> list[str]:
         """The names of the stored nodes that have one of these files, sorted."""

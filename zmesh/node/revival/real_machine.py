@@ -75,7 +75,7 @@ class KeystoreMachine:
     def scan(self, skipped: Container[str], *, whole_home: bool, also: Collection[str] = ()) -> list[NodeDirectory]:
         nodes = self._nodes
         machine = machine_of(self._own)
-        names = nodes.names(machine=None if whole_home else machine)
+        names = nodes.names(machine=None if whole_home else machine, skipped=skipped)
         names += sorted(set(also).difference(names))
         names = [name for name in names if name != self._own and name not in skipped]
         with_state = {name for name in names if nodes.has(name, STATE_FILE)}
