@@ -1092,11 +1092,9 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     def _report(self, incident: Incident) -> None:
         level = logging.INFO if incident.kind in ROUTINE_KINDS else logging.WARNING
-        extra = {"zmesh_incident": incident}
-        if incident.reason.startswith(f"{incident.source}: "):
-            logger.log(level, "%s: %s", incident.kind, incident.reason, extra=extra)
-        else:
-            logger.log(level, "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra=extra)
+        logger.log(
+            level, "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
+        )
         # Use the clock that timestamps messages, because a simulation replaces it.
         wall_ms, _ = message_sources.get()
         incident = replace(incident, at_ms=wall_ms())

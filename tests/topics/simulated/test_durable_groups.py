@@ -392,7 +392,7 @@ async def test_group_expires_only_after_its_last_member_has_been_absent_for_long
 
 
 @directed
-async def test_problem_of_a_group_without_members_names_the_group_until_one_returns(mesh, caplog):
+async def test_problem_of_a_group_without_members_names_the_group_until_one_returns(mesh):
     a, b = await nodes(mesh, "ab")
 
     def sources():
@@ -404,7 +404,6 @@ async def test_problem_of_a_group_without_members_names_the_group_until_one_retu
     await publish(a, 1)
     await mesh.until(sources, 30)
     assert sources() == ["a subscriber in the queue group 'billing' of group 'orders.*'"]
-    assert [line.count("'billing'") for line in caplog.messages if line.startswith("messages_waiting")] == [1]
     await b.start()
     await serve(b, got)
     await mesh.until(lambda: got == [1] and not sources(), 10)

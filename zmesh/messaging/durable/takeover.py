@@ -427,17 +427,15 @@ def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     ids = list(islice((message_id for span in spans for message_id in span.ids()), MAX_NAMED))
     if count > MAX_NAMED:
         ids.append("...")
-    messages = f"({count:,}: {', '.join(ids)})"
-    if agent == waiting_id(spans[0].address):
-        # Logs show the source only once if the reason begins with it.
-        source = _source(agent, spans[0])
-        return f"{source}: durable messages on this node are waiting for one, but none is running {messages}: start one"
     addresses = dict.fromkeys(span.address for span in spans)
     remedy = " or ".join(_describe_receiver(agent, address) for address in islice(addresses, MAX_NAMED))
     receiver = f"agent {agent}"
-    if not all(span.target for span in spans):  # The remedy then names the id.
-        receiver = "their receiver"
-    return f"durable messages on this node are waiting for {receiver}, which is not running {messages}: start {remedy}"
+    if agent == waiting_id(spans[0].address):
+        receiver = "their queue group" if is_queue(spans[0].target) else "their receiver"
+    return (
+        f"durable messages on this node are waiting for {receiver}, which is not running ({count:,}: "
+        f"{', '.join(ids)}): start {remedy}"
+    )
 
 
 def _describe_receiver(agent: int, address: Address) -> str:
