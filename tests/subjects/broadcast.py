@@ -15,16 +15,15 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.messaging.protocol.topic_subscriber import Deliver, Lost, ReportPosition, SubscriberEffect, TopicSubscriber
-from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
+from zmesh.messaging.protocol.topic_effects import (
     NotifySubscriber,
     PublisherEffect,
     PublisherSignal,
     SendRepair,
     SubscriberLagging,
-    TopicPublisher,
 )
+from zmesh.messaging.protocol.topic_subscriber import Deliver, Lost, ReportPosition, SubscriberEffect, TopicSubscriber
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, TopicPublisher
 from zmesh.testing.connections import Stream
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, Process, World

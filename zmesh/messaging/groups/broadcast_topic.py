@@ -20,7 +20,7 @@ from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.frames import decode_topic_frame, encode
 from zmesh.messaging.protocol.kept_frames import HeldFrame
-from zmesh.messaging.protocol.topics import PublisherEffect, SendRepair
+from zmesh.messaging.protocol.topic_effects import PublisherEffect, SendRepair
 
 # The history holds recent frames, so that they can be resent to a node that has missed them. Named topics share another
 # history of the same size.

@@ -813,7 +813,7 @@ class Publisher:
         kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
             subscribers = (topic.machine.subscribers.get(node_id) for topic in self._awaiting_acks)
-            lagging = (subscriber.lagging for subscriber in subscribers if subscriber is not None)
+            lagging = (subscriber.delivery.is_lagging for subscriber in subscribers if subscriber is not None)
             if node_id in self._away or not any(lagging):
                 incidents.end(kind, source=node_id)
 

@@ -87,18 +87,14 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.paths import SMALL_MESSAGE_BYTES, SubscriberPaths
 from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
 from zmesh.messaging.protocol.topic_codec import WaitingChoice
-from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
-    MAX_LATE_FRAMES,
-    TAIL_WAIT,
+from zmesh.messaging.protocol.topic_effects import (
     NotifySubscriber,
-    PastTopic,
     PublisherEffect,
     PublisherSignal,
     SendRepair,
     SubscriberLagging,
-    TopicPublisher,
 )
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_LATE_FRAMES, TAIL_WAIT, PastTopic, TopicPublisher
 from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import CLASSES_HEADER
@@ -510,11 +506,11 @@ class PublishedTopic(SendQueue):
             return frame
         if parts.links.uses_preambles:
             parts.links.send_preambles(machine.subscribers)
-        if not machine.withheld_count:
+        if not machine.withheld.count:
             parts.publish_socket.publish(data)  # This call never blocks.
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             # A small urgent frame takes both paths, and subscribers drop the copy that arrives second.
-            receivers = machine.subscribers if machine.withheld_count else machine.active()
+            receivers = machine.subscribers if machine.withheld.count else machine.active()
             link_copies = tuple(SendRepair(node_id, (data,)) for node_id in receivers if node_id not in parts.away)
         if link_copies:
             self.notify_subscribers(link_copies, frame.priority)
@@ -558,7 +554,7 @@ class PublishedTopic(SendQueue):
             if unicast.is_too_large(node_id, size):
                 unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
                 self.skip_too_large(node_id, subscriber.position)
-            elif not subscriber.lagging:
+            elif not subscriber.delivery.is_lagging:
                 self._parts.large.send(node_id, self.topic, frame)
 
     def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
@@ -589,7 +585,7 @@ class PublishedTopic(SendQueue):
             self._drop_on_crowded_paths(batch.now, record_groups)
         for node_id, subscriber in machine.subscribers.items():
             # Do not batch for a lagging subscriber, because ``_send_frame`` may have to leave it out.
-            is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
+            is_open = not subscriber.delivery.is_lagging and (node_id in frames or batch.open(node_id))
             if not is_open:
                 return False
 
@@ -660,7 +656,7 @@ class PublishedTopic(SendQueue):
             self._parts.awaiting_acks.pop(self, None)
         else:
             self._parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
-            if self.machine.withheld_count and not self.has_full_subscriber(node_id):
+            if self.machine.withheld.count and not self.has_full_subscriber(node_id):
                 self.notify_subscribers(self.machine.next_page(now, node_id))
             self.skip_too_large(node_id, position)
         if self._parts.shared_windows.waiting:

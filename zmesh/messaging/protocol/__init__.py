@@ -14,6 +14,9 @@ in the simulator. docs/spec/ specifies the formats.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.
 - ``loss_log``: a bounded log of lost messages.
 - ``topics``, ``topic_subscriber``: the two sides of reliable publish/subscribe.
+- ``topic_effects``: what the publisher's side asks its driver to do.
+- ``subscriber_state``: what a publisher knows about one subscribing node.
+- ``withheld_subscribers``: the subscribers that get no new frames, and how they catch up.
 - ``paths``: the window and the measure of progress that all topics share towards one subscribing node.
 - ``kept_frames``: the frames that a publisher keeps for subscribers in an outage.
 - ``replay``: retained messages, and their replay to agents that join late.

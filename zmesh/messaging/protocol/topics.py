@@ -15,7 +15,6 @@ In names, a *record* is a message, and a *group* is a topic. ``replay.py`` serve
 
 from __future__ import annotations
 
-import enum
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -27,7 +26,6 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.limits import MAX_NUMBER
 from zmesh.messaging.protocol.kept_frames import (
     FRAME_OVERHEAD_BYTES,
     HeldFrame,
@@ -36,7 +34,16 @@ from zmesh.messaging.protocol.kept_frames import (
     cost_of,
     frames_from,
 )
-from zmesh.messaging.protocol.paths import PROMPT_ARRIVAL_S, SubscriberPath, SubscriberPaths
+from zmesh.messaging.protocol.paths import PROMPT_ARRIVAL_S, SubscriberPaths
+from zmesh.messaging.protocol.subscriber_state import Delivery, Interest, SubscriberState
+from zmesh.messaging.protocol.topic_effects import (
+    NotifySubscriber,
+    PublisherEffect,
+    PublisherSignal,
+    SendRepair,
+    SubscriberLagging,
+)
+from zmesh.messaging.protocol.withheld_subscribers import LATE_WINDOW_DIVISOR, WithheldSubscribers
 
 # The held frames may fill one *window* of bytes, and publishing then waits. A node becomes a subscriber in three ways:
 # - ``subscribe``: its subscription to this topic has arrived.
@@ -47,8 +54,9 @@ from zmesh.messaging.protocol.paths import PROMPT_ARRIVAL_S, SubscriberPath, Sub
 # - A *lagging* one has made no progress for ``LAG_LIMIT_S``.
 # - One that is *away* is presumed dead, but may return.
 #
-# Their frames are kept, and they catch up on them one *page* at a time. The exception is a *skipped* subscriber, which
-# lags because its handlers are stalled. It loses the messages that have left the history.
+# Their frames are kept, and they catch up on them (``withheld_subscribers.py``). The exception is a *skipped*
+# subscriber, which lags because its handlers are stalled. It loses the messages that have left the history.
+# ``Delivery`` lists all states.
 
 LAG_LIMIT_S: Final = 5.0
 # A check that is this late shows that the publisher's own event loop was blocked, and could not read any reports.
@@ -63,103 +71,12 @@ SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # A lost frame must be repaired well within ``LAG_LIMIT_S``.
 # Publishing to a topic also waits while this many of its frames are unacknowledged, unless they are queued on a path.
 MAX_HELD_FRAMES: Final = 512
-# The pages of all topics in which a node is catching up fill one window together, with at most this many frames.
-MAX_PAGED_FRAMES: Final = 4096
 # A subscriber that keeps falling behind still gets what it has missed, if that is at most this many frames and a
 # sixteenth of the window.
 MAX_LATE_FRAMES: Final = 32
-LATE_WINDOW_DIVISOR: Final = 16
-
-
-class PublisherSignal(enum.Enum):
-    """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has their numbers on the wire."""
-
-    SUBSCRIBED = "subscribed"  # The subscription begins at the position.
-    TAIL = "tail"  # Everything below the position has been published.
-    GONE = "gone"  # Nothing below the position can be sent again.
-
-
-class NotifySubscriber(Struct, frozen=True):
-    """Send a subscriber this signal. ``position`` is a message number."""
-
-    node_id: str
-    signal: PublisherSignal
-    position: int
-
-
-class SendRepair(Struct, frozen=True):
-    """Send these published frames again, to this subscriber alone."""
-
-    node_id: str
-    frames: tuple[bytes | LargeFrame, ...]
-
-
-class SubscriberLagging(Struct, frozen=True):
-    """Publishing no longer waits for this subscriber."""
-
-    node_id: str
-
-
-PublisherEffect = NotifySubscriber | SendRepair | SubscriberLagging
-
-
-class _Subscriber(Struct):
-    """What the publisher knows about one subscribing node.
-
-    Three flags follow from how the node was added:
-
-        method      is_listening                                      is_by_pattern   is_invited
-        subscribe   yes                                               no              no
-        enlist      after ``subscribe``, or if ``PastTopic`` has it   yes             no
-        invite      assumed, so it gets no direct copies              no              until it subscribes or progresses
-
-    Two further flags say what becomes of new frames while the node is lagging:
-
-        is_skipped  is_withheld  new frames are            because
-        no          no           sent, and kept            the node is unreachable, or its event loop is blocked
-        no          yes          kept, and sent in pages   the node is catching up, or too much is in flight
-        yes         no           sent, but not kept        its handlers are stalled
-        yes         yes          dropped                   the user has chosen that, or too much is in flight
-    """
-
-    path: SubscriberPath
-    position: int  # The node has every message below this number.
-    # The frames below this number are no longer in flight. It is above ``position`` while the node's handlers are full.
-    arrived: int
-    progress_at: float
-    tail_at: float  # The next TAIL signal is due at this time, unless the node catches up.
-    tail_wait_s: float = TAIL_WAIT.first_s
-    lagging: bool = False  # Publishing no longer waits for the node.
-    gone_below: int = 0  # The position of the last GONE signal, or 0 if the node has reported progress since.
-    is_listening: bool = True  # If false, the publish socket misses the node, so it gets a copy of each frame.
-    is_by_pattern: bool = False  # The node subscribed by a pattern, and may not know that this topic exists.
-    is_invited: bool = False  # The node has not subscribed yet, but its registry record says that it may.
-    in_flight_bytes: int = 0  # This topic's part of ``path.in_flight_bytes``.
-    full_since: float | None = None  # The node has reported since this time that its handlers are full.
-    blocks_at: float = -inf  # The node was last known to live, with a subscriber that has chosen ``BLOCK``.
-    is_skipped: bool = False
-    skipped_below: int = 0  # The node's last skipping ended at this number. It gets no kept frames below it.
-    is_withheld: bool = False
-    # The withholding began at this time, and with this message number.
-    withheld_at: float = 0.0
-    withheld_from: int = 0
-    # The last page was sent at this time, and ended at this number. The number is 0 unless the node is catching up.
-    paged_at: float = -inf
-    resent_below: int = 0
-
-    @property
-    def is_dropping(self) -> bool:
-        """Whether new frames are neither sent to the node, nor kept for it, nor counted as in flight."""
-        return self.is_skipped and self.is_withheld
-
-    @property
-    def needed_from(self) -> int:
-        """The first message whose frame must be kept: for a repair, or to measure what is in flight."""
-        if self.is_dropping:
-            return MAX_NUMBER
-        if self.is_skipped:
-            return self.arrived
-        return max(self.position, min(self.arrived, self.skipped_below))
+# These avoid enum lookups on the hot paths.
+DROPPING: Final = Delivery.DROPPING
+INVITED: Final = Interest.INVITED
 
 
 class PastTopic(Struct, frozen=True):
@@ -195,7 +112,7 @@ class TopicPublisher:
         "next_record",
         "subscribers",
         "was_published_to",
-        "withheld_count",
+        "withheld",
     )
 
     def __init__(
@@ -221,14 +138,13 @@ class TopicPublisher:
         self._paths = paths or SubscriberPaths(window_bytes, self._lag_s, away, reporting=())
         self._kept = kept or KeptFrames(window_bytes)
         self._held_frames: deque[HeldFrame] = deque()
-        self.subscribers: dict[str, _Subscriber] = {}
+        self.subscribers: dict[str, SubscriberState] = {}
         # While this is false, some subscriptions may not have reached the publish socket: see ``send_directly``.
         self._are_all_listening = True
         self.held_bytes = 0  # The total size of the frames in ``_held_frames``.
         self.next_record = past.next_record  # The next published message gets this number.
         self.was_published_to = False
-        # While any subscriber is withheld, frames must not go to the publish socket, which cannot leave out a node.
-        self.withheld_count = 0
+        self.withheld = WithheldSubscribers(window_bytes)
         self._past = past
 
     # -- holding frames until they are acknowledged --------------------------------------------------------------------
@@ -243,10 +159,10 @@ class TopicPublisher:
             return max(0, self._window - self.held_bytes - len(self._held_frames) * FRAME_OVERHEAD_BYTES)
         return 0
 
-    def _is_queued_for(self, subscriber: _Subscriber) -> bool:
+    def _is_queued_for(self, subscriber: SubscriberState) -> bool:
         """Whether the oldest held frame is in flight to a node whose path has delivered others for the lag limit."""
         oldest = self._held_frames[0]
-        is_in_flight = subscriber.arrived <= oldest.first and not subscriber.lagging
+        is_in_flight = subscriber.arrived <= oldest.first and not subscriber.delivery.is_lagging
         return is_in_flight and subscriber.path.arrived_at >= oldest.at + self._lag_s
 
     def published(  # noqa: C901  # Splitting this hot path would add calls.
@@ -265,7 +181,7 @@ class TopicPublisher:
             if subscriber.position == first:
                 subscriber.progress_at = now
                 subscriber.tail_at = now + TAIL_WAIT.first_s
-            if subscriber.lagging and subscriber.is_dropping:
+            if subscriber.delivery is DROPPING:
                 continue
             if not path.in_flight_bytes:
                 path.arrived_at = now
@@ -273,9 +189,9 @@ class TopicPublisher:
             path.in_flight_bytes += cost
             if path.in_flight_bytes >= path.growth_bytes:
                 self._check_path(now, subscriber)
-            if not subscriber.lagging:
+            if not subscriber.delivery.is_lagging:
                 is_waited_for = True
-            elif subscriber.is_skipped and not _is_reached(subscriber, data):
+            elif subscriber.delivery.is_skipped and not _is_reached(subscriber, data):
                 # The node will never report this frame, and does not want it later.
                 self._set_arrived(subscriber, self.next_record)
 
@@ -287,47 +203,30 @@ class TopicPublisher:
                     self._kept.absences[node_id].missing += count
             if self._away or not is_waited_for:
                 self.release()
-        if self.withheld_count:
-            receiving = (node_id for node_id, s in self.subscribers.items() if not s.is_withheld)
+        if self.withheld.count:
+            receiving = (node_id for node_id, s in self.subscribers.items() if not s.delivery.is_withheld)
             return tuple(SendRepair(node_id, (data,)) for node_id in receiving if node_id not in self._away)
         if not self._are_all_listening:
             return self.send_directly(data)
         return ()
 
-    def _check_path(self, now: float, subscriber: _Subscriber) -> None:
+    def _check_path(self, now: float, subscriber: SubscriberState) -> None:
         """Apply the limits of a path that has at least ``growth_bytes`` in flight."""
         path = subscriber.path
         path.check_window(now)
         # What seems to be in flight to an older node may be waiting for the handlers of its other topics.
         is_stalled = path.reports_arrivals and path.is_stalled(now)
-        if path.is_overloaded and (subscriber.lagging or is_stalled):
-            self._withhold(now, subscriber)
-
-    def _withhold(self, now: float, subscriber: _Subscriber) -> None:
-        if not subscriber.is_withheld:
-            subscriber.is_withheld = subscriber.lagging = True
-            subscriber.withheld_at = now
-            subscriber.withheld_from = self.next_record
-            self.withheld_count += 1
-            subscriber.path.withheld_topics += 1
-
-    def _stop_withholding(self, subscriber: _Subscriber) -> None:
-        if subscriber.is_dropping:
-            self._set_arrived(subscriber, self.next_record)
-        if subscriber.is_withheld:
-            subscriber.is_withheld = False
-            subscriber.resent_below = 0
-            self.withheld_count -= 1
-            subscriber.path.withheld_topics -= 1
+        if path.is_overloaded and (subscriber.delivery.is_lagging or is_stalled):
+            self.withheld.add(now, subscriber, self.next_record)
 
     def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
-        unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
+        unreached = [node_id for node_id, s in self.subscribers.items() if s.interest is Interest.ENLISTED]
         self._are_all_listening = not unreached
         return tuple(
             SendRepair(node_id, (data,))
             for node_id in unreached
-            if not self.subscribers[node_id].lagging and node_id not in self._away
+            if not self.subscribers[node_id].delivery.is_lagging and node_id not in self._away
         )
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
@@ -358,10 +257,11 @@ class TopicPublisher:
             subscriber.progress_at = now
             subscriber.full_since = None
             subscriber.gone_below = 0
-            subscriber.is_invited = False
             subscriber.tail_wait_s = wait_s
             subscriber.tail_at = now + wait_s
-            if subscriber.lagging:
+            if subscriber.interest is INVITED:
+                subscriber.interest = Interest.BY_NAME
+            if subscriber.delivery.is_lagging:
                 self._resume(subscriber)
         for other in self.subscribers.values():
             if other.position < end:
@@ -375,17 +275,17 @@ class TopicPublisher:
         self.held_bytes = 0
         return True
 
-    def _resume(self, subscriber: _Subscriber) -> None:
+    def _resume(self, subscriber: SubscriberState) -> None:
         """Wait again for a lagging subscriber that has made progress, unless it has yet to catch up."""
         if subscriber.position == self.next_record:
-            self._stop_withholding(subscriber)
-        if subscriber.is_withheld:
+            self.withheld.discard(subscriber, self.next_record)
+        if subscriber.delivery.is_withheld:
             return
-        if subscriber.is_skipped:
-            subscriber.is_skipped = subscriber.lagging = False
+        if subscriber.delivery.is_skipped:
+            subscriber.delivery = Delivery.AWAITED
             subscriber.skipped_below = self.next_record
         elif subscriber.in_flight_bytes <= self._window:
-            subscriber.lagging = False
+            subscriber.delivery = Delivery.AWAITED
 
     def receive_arrival(self, now: float, node_id: str, arrived: int) -> None:
         """Record that the frames below ``arrived`` have reached a node whose handlers are full."""
@@ -395,22 +295,23 @@ class TopicPublisher:
         if subscriber.full_since is None:
             subscriber.full_since = now
         # A node that is catching up may have dropped the frames that have arrived ahead of their turn.
-        if not subscriber.resent_below:
+        if subscriber.delivery is not Delivery.CATCHING_UP:
             self._record_arrival(now, subscriber, arrived)
             self.release()
 
-    def _record_arrival(self, now: float, subscriber: _Subscriber, arrived: int) -> None:
-        if arrived > subscriber.arrived and subscriber.is_dropping:
+    def _record_arrival(self, now: float, subscriber: SubscriberState, arrived: int) -> None:
+        if arrived > subscriber.arrived and subscriber.delivery is Delivery.DROPPING:
             # The frames are gone, but all of them were published before the dropping began.
-            subscriber.path.record_arrival(now, subscriber.withheld_at)
+            subscriber.path.record_arrival(now, self.withheld.of(subscriber).began_at)
             subscriber.arrived = arrived
         elif arrived > subscriber.arrived:
             # A page has old frames, but only a window of them can be ahead of any new frame.
-            oldest = None if subscriber.resent_below else next(self._frames_from(subscriber.arrived), None)
+            is_page = subscriber.delivery is Delivery.CATCHING_UP
+            oldest = None if is_page else next(self._frames_from(subscriber.arrived), None)
             subscriber.path.record_arrival(now, now if oldest is None else oldest.at)
             self._set_arrived(subscriber, arrived)
 
-    def _set_arrived(self, subscriber: _Subscriber, arrived: int) -> None:
+    def _set_arrived(self, subscriber: SubscriberState, arrived: int) -> None:
         """Move a subscriber's ``arrived`` in either direction, and update the bytes that are in flight."""
         if arrived >= self.next_record:
             size = 0
@@ -426,12 +327,7 @@ class TopicPublisher:
                 if frame.first >= arrived:
                     break
                 size -= cost_of(frame)
-        if size <= subscriber.in_flight_bytes:
-            subscriber.path.remove(subscriber.in_flight_bytes - size)
-        else:
-            subscriber.path.add_backlog(size - subscriber.in_flight_bytes)
-        subscriber.in_flight_bytes = size
-        subscriber.arrived = arrived
+        subscriber.set_arrived(arrived, size)
 
     def _frames_from(self, position: int) -> Iterator[HeldFrame]:
         """Iterate over the kept and the held frames from ``position`` on."""
@@ -440,7 +336,7 @@ class TopicPublisher:
             return frames_from(held, position)
         return chain(self._kept.frames_from(self._group, position), held)
 
-    def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
+    def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> SubscriberState:
         """Return the subscriber that has reported ``position``.
 
         An unknown node is added, because it must have been removed by an old unsubscribe that arrived late.
@@ -451,14 +347,14 @@ class TopicPublisher:
             self._move_back(subscriber, position)
         return subscriber
 
-    def _add_subscriber(self, now: float, node_id: str) -> _Subscriber:
+    def _add_subscriber(self, now: float, node_id: str) -> SubscriberState:
         """Add a subscriber that begins with the next message."""
         end = self.next_record
-        subscriber = _Subscriber(self._paths.to(node_id), end, end, now, now + TAIL_WAIT.first_s)
+        subscriber = SubscriberState(self._paths.to(node_id), end, end, now, now + TAIL_WAIT.first_s, TAIL_WAIT.first_s)
         self.subscribers[node_id] = subscriber
         return subscriber
 
-    def _move_back(self, subscriber: _Subscriber, position: int) -> None:
+    def _move_back(self, subscriber: SubscriberState, position: int) -> None:
         if position < subscriber.position:
             subscriber.position = position
             self._set_arrived(subscriber, position)
@@ -468,7 +364,7 @@ class TopicPublisher:
         """Every subscriber that publishing waits for has all messages below this number."""
         acked = self.next_record
         for node_id, subscriber in self.subscribers.items():
-            if subscriber.position < acked and not subscriber.lagging and node_id not in self._away:
+            if subscriber.position < acked and not subscriber.delivery.is_lagging and node_id not in self._away:
                 acked = subscriber.position
         return acked
 
@@ -476,7 +372,7 @@ class TopicPublisher:
         """Free the window of the frames that publishing does not wait for. Keep those that other subscribers lack."""
         acked = needed_from = self.next_record
         for node_id, subscriber in self.subscribers.items():
-            if subscriber.lagging or node_id in self._away:
+            if subscriber.delivery.is_lagging or node_id in self._away:
                 needed_from = min(needed_from, subscriber.needed_from)
             elif subscriber.position < acked:
                 acked = subscriber.position
@@ -522,80 +418,53 @@ class TopicPublisher:
 
         start = max(position, expired_below)
         kept = next(iter(self._kept.frames_from(self._group, start)), None)
-        may_catch_up = is_continuing and not subscriber.is_skipped and position >= subscriber.skipped_below
+        may_catch_up = is_continuing and not subscriber.delivery.is_skipped and position >= subscriber.skipped_below
         if may_catch_up and kept is not None and kept.first < oldest:
-            self._withhold(now, subscriber)
+            self.withheld.add(now, subscriber, self.next_record)
             self._set_arrived(subscriber, subscriber.position)
             self.release()
-            return self._send_page(now, node_id, position, start)
+            lacking = self._frames_from(subscriber.position)
+            return self.withheld.send_page(now, subscriber, lacking, self.next_record, position=position, start=start)
 
-        if subscriber.is_dropping:
+        if subscriber.delivery is Delivery.DROPPING:
             # The path is too slow for all frames, so the subscriber gets only a page of the newest.
-            available = self._first_page(subscriber, reversed(available))[::-1]
+            available = self.withheld.first_page(subscriber, reversed(available))[::-1]
             oldest = available[0].first if available else self.next_record
-        self._stop_withholding(subscriber)
+        self.withheld.discard(subscriber, self.next_record)
         frames = tuple(held.data for held in available if held.first >= position)
         if oldest > position:
             subscriber.gone_below = oldest
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
 
-    def _may_be_in_transit(self, now: float, subscriber: _Subscriber, position: int) -> bool:
+    def _may_be_in_transit(self, now: float, subscriber: SubscriberState, position: int) -> bool:
         """Whether a requested frame may be in a recent page, or queued behind frames that are still arriving."""
-        if subscriber.resent_below and now < subscriber.paged_at + MAX_TRANSIT_S:
-            return True
-        is_sent = subscriber.is_dropping or (position >= subscriber.arrived and not subscriber.lagging)
+        if subscriber.delivery is Delivery.CATCHING_UP:
+            return now < self.withheld.of(subscriber).paged_at + MAX_TRANSIT_S
+        is_in_flight = position >= subscriber.arrived and not subscriber.delivery.is_lagging
+        is_sent = is_in_flight or subscriber.delivery is Delivery.DROPPING
         return is_sent and now < self._wait_for_queued_frames(subscriber, position)
 
     def next_page(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Send a subscriber that is catching up the further frames for which its position has made room."""
         subscriber = self.subscribers[node_id]
-        if not subscriber.resent_below:
+        if subscriber.delivery is not Delivery.CATCHING_UP:
             return ()
-        position = max(subscriber.resent_below, subscriber.position)
-        return self._send_page(now, node_id, position, position)
-
-    def _send_page(self, now: float, node_id: str, position: int, start: int) -> tuple[PublisherEffect, ...]:
-        """Resend frames from ``start`` on, to a subscriber that needs those from ``position`` on.
-
-        The page is measured from the subscriber's last POSITION, so that its handlers set the pace.
-        """
-        subscriber = self.subscribers[node_id]
-        effects: list[PublisherEffect] = []
-        oldest = next((frame.first for frame in self._frames_from(start)), self.next_record)
-        if oldest > position:
-            effects.append(NotifySubscriber(node_id, PublisherSignal.GONE, oldest))
-        subscriber.resent_below = oldest
-        page = self._first_page(subscriber, self._frames_from(subscriber.position))
-        unsent = [frame for frame in page if frame.first >= oldest]
-        if unsent:
-            effects.append(SendRepair(node_id, tuple(frame.data for frame in unsent)))
-            subscriber.resent_below = unsent[-1].first + unsent[-1].count
-            subscriber.paged_at = now
-        # New frames on the socket overtake the page, and the subscriber buffers only a few of them.
-        is_nearly_done = subscriber.in_flight_bytes <= self._window // LATE_WINDOW_DIVISOR
-        if subscriber.resent_below == self.next_record and is_nearly_done:
-            self._stop_withholding(subscriber)
-        return tuple(effects)
-
-    def _first_page(self, subscriber: _Subscriber, frames: Iterable[HeldFrame]) -> list[HeldFrame]:
-        """Return as many frames as fill this topic's share of a withheld subscriber's window, and at least one."""
-        page = []
-        room_bytes = self._window // subscriber.path.withheld_topics
-        for frame in frames:
-            page.append(frame)
-            room_bytes -= max(len(frame.data), self._window // MAX_PAGED_FRAMES)
-            if room_bytes <= 0:
-                break
-        return page
+        return self.withheld.next_page(now, subscriber, self._frames_from(subscriber.position), self.next_record)
 
     def _usable_history(
-        self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
+        self,
+        now: float,
+        subscriber: SubscriberState,
+        position: int,
+        history: Sequence[HeldFrame],
+        *,
+        is_continuing: bool,
     ) -> Sequence[HeldFrame]:
         """Return the part of the history from which this subscriber may be repaired."""
         # A repair is lost if its connection breaks, as is common at the end of an outage. A request for messages that
         # were declared gone shows only that, and says nothing about the node's speed.
-        if subscriber.is_skipped and 0 < subscriber.gone_below <= position:
+        if subscriber.delivery.is_skipped and 0 < subscriber.gone_below <= position:
             # This node has lost messages and is still stalled, so it would drop most of a large repair. It gets frames
             # from the history only if a few of them close its gap completely.
             recent = history[-MAX_LATE_FRAMES:]
@@ -625,43 +494,45 @@ class TopicPublisher:
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
                 continue
-            was_lagging = subscriber.lagging
+            was_lagging = subscriber.delivery.is_lagging
             self._check_progress(now, node_id, subscriber)
-            if subscriber.lagging and not was_lagging:
+            if subscriber.delivery.is_lagging and not was_lagging:
                 effects.append(SubscriberLagging(node_id))
             if now >= self._tail_due(subscriber):
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
                 subscriber.tail_at = now + subscriber.tail_wait_s
-                if subscriber.is_by_pattern:
+                if subscriber.interest.has_pattern:
                     effects.append(NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position))
                 effects.append(NotifySubscriber(node_id, PublisherSignal.TAIL, self.next_record))
         if effects:
             self.release()
         return tuple(effects)
 
-    def _check_progress(self, now: float, node_id: str, subscriber: _Subscriber) -> None:
+    def _check_progress(self, now: float, node_id: str, subscriber: SubscriberState) -> None:
         """Mark a subscriber as lagging if it has made no progress. Skip it if its handlers are the reason."""
         is_away = node_id in self._away
         if is_away:
             # What the node has reported before its outage says nothing about its handlers when it returns.
             subscriber.full_since = None
+        is_lagging = subscriber.delivery.is_lagging
         if subscriber.full_since is None:
             queued_until = self._wait_for_queued_frames(subscriber, subscriber.arrived)
             subscriber.tail_at = max(subscriber.tail_at, queued_until)
-        elif subscriber.lagging and now >= max(subscriber.full_since + self._lag_s, self._lag_deadline(subscriber)):
+        elif is_lagging and now >= max(subscriber.full_since + self._lag_s, self._lag_deadline(subscriber)):
             self._skip(subscriber)
-        if not subscriber.lagging and now >= self._lag_deadline(subscriber):
-            subscriber.lagging = True
+        if not is_lagging and now >= self._lag_deadline(subscriber):
+            subscriber.stop_waiting()
             if not subscriber.path.reports_arrivals and not is_away:
                 self._skip(subscriber)
 
-    def _wait_for_queued_frames(self, subscriber: _Subscriber, position: int) -> float:
+    def _wait_for_queued_frames(self, subscriber: SubscriberState, position: int) -> float:
         """Count it as a subscriber's progress if its path delivers frames, of any topic, that precede ``position``.
 
         Returns the time until which the frame at ``position`` may merely be queued behind those, or ``-inf``.
         """
-        if subscriber.is_dropping:
-            published_at = subscriber.withheld_at if position < subscriber.withheld_from else -inf
+        if subscriber.delivery is Delivery.DROPPING:
+            withholding = self.withheld.of(subscriber)
+            published_at = withholding.began_at if position < withholding.first else -inf
         else:
             published_at = next((frame.at for frame in self._frames_from(position)), -inf)
         arrival = subscriber.path.last_arrival_before(published_at)
@@ -671,26 +542,27 @@ class TopicPublisher:
         delay_s = arrival.reported_at - arrival.published_at
         return arrival.reported_at + min(2 * delay_s, MAX_TRANSIT_S)
 
-    def _skip(self, subscriber: _Subscriber) -> None:
+    def _skip(self, subscriber: SubscriberState) -> None:
         """Stop keeping frames for a lagging subscriber, because it would only fall further behind with them."""
-        subscriber.is_skipped = True
-        if subscriber.resent_below:
-            self._stop_withholding(subscriber)
+        was_catching_up = subscriber.delivery is Delivery.CATCHING_UP
+        subscriber.delivery = Delivery.DROPPING if subscriber.delivery.is_withheld else Delivery.SKIPPED
+        if was_catching_up:
+            self.withheld.discard(subscriber, self.next_record)
 
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
-        lag_ends = (self._lag_deadline(s) for s in waiting if not s.lagging)
+        lag_ends = (self._lag_deadline(s) for s in waiting if not s.delivery.is_lagging)
         return min((*map(self._tail_due, waiting), *lag_ends), default=None)
 
-    def _lag_deadline(self, subscriber: _Subscriber) -> float:
+    def _lag_deadline(self, subscriber: SubscriberState) -> float:
         lag_at = max(subscriber.progress_at, subscriber.blocks_at) + self._lag_s
-        if subscriber.is_invited:
+        if subscriber.interest is Interest.INVITED:
             lag_at += CONNECT_LIMIT_S
         return lag_at
 
-    def _tail_due(self, subscriber: _Subscriber) -> float:
+    def _tail_due(self, subscriber: SubscriberState) -> float:
         """When to send a subscriber TAIL: not while its frames may still be crossing a slow path."""
-        if not subscriber.is_listening:
+        if subscriber.interest is Interest.ENLISTED:
             return subscriber.tail_at
         transit_s = min(self.held_bytes / SLOW_PATH_BYTES_PER_S, MAX_TRANSIT_S)
         return max(subscriber.tail_at, subscriber.progress_at + transit_s)
@@ -710,15 +582,15 @@ class TopicPublisher:
         subscriber = self.subscribers[node_id]
         # This is not progress, which would postpone the TAIL signal that reveals a lost frame.
         subscriber.blocks_at = subscriber.path.progress_at = now
-        if not subscriber.is_withheld and not subscriber.is_skipped:
-            subscriber.lagging = False
+        if subscriber.delivery is Delivery.KEPT:
+            subscriber.delivery = Delivery.AWAITED
 
     def drop_for(self, now: float, node_id: str) -> None:
         """Send a subscriber no frames until its path has delivered the earlier ones. It misses those in between."""
         subscriber = self.subscribers[node_id]
-        if not subscriber.is_dropping:
+        if subscriber.delivery is not Delivery.DROPPING:
             self._skip(subscriber)
-            self._withhold(now, subscriber)
+            self.withheld.add(now, subscriber, self.next_record)
 
     def skip_slowest(self, may_skip: Collection[str]) -> list[str]:
         """Stop waiting for the subscribers that fill the window, as far as they are in ``may_skip``. Returns them."""
@@ -727,7 +599,7 @@ class TopicPublisher:
             if self.room_bytes > 0 or node_id not in may_skip:
                 break
             subscriber = self.subscribers[node_id]
-            subscriber.lagging = True
+            subscriber.stop_waiting()
             if subscriber.full_since is not None:
                 self._skip(subscriber)
             self.release()
@@ -739,10 +611,9 @@ class TopicPublisher:
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Add a node whose subscription is active, or active again after a reconnect."""
         subscriber = self.subscribers.get(node_id) or self._add_subscriber(now, node_id)
-        subscriber.is_listening = True
         # An enlisted or invited node begins with the frames that were held for it, and any other with the next message.
-        begins_at = subscriber.position if subscriber.is_by_pattern or subscriber.is_invited else self.next_record
-        subscriber.is_invited = False
+        begins_at = self.next_record if subscriber.interest is Interest.BY_NAME else subscriber.position
+        subscriber.interest = Interest.BY_PATTERN if subscriber.interest.has_pattern else Interest.BY_NAME
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, begins_at),)
 
     def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
@@ -752,30 +623,31 @@ class TopicPublisher:
         subscription has arrived. It may be a subscriber already, for example if it left and came back.
         """
         subscriber = self.subscribers.get(node_id)
-        if subscriber is None or subscriber.is_invited:
+        if subscriber is None or subscriber.interest is Interest.INVITED:
             subscriber = subscriber or self._add_subscriber(now, node_id)
             subscriber.progress_at = now
-            subscriber.is_invited = False
-            subscriber.lagging = subscriber.is_withheld
-            subscriber.is_listening = node_id in self._past.listeners
-            if not subscriber.is_listening:
+            subscriber.wait_again()
+            if node_id not in self._past.listeners:
+                subscriber.interest = Interest.ENLISTED
                 self._are_all_listening = False
-        subscriber.is_by_pattern = True
+        if subscriber.interest is not Interest.ENLISTED:
+            subscriber.interest = Interest.BY_PATTERN
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position),)
 
     def invite(self, now: float, node_id: str) -> None:
         """Hold frames for a node that is expected to subscribe, until it does so or ``end_invitation`` is called."""
         if node_id not in self.subscribers:
-            self._add_subscriber(now, node_id).is_invited = True
+            self._add_subscriber(now, node_id).interest = Interest.INVITED
 
     def restore(self, now: float, node_id: str, position: int) -> None:
         """Add a node that has returned after its session had ended. It lags until it reports progress."""
         subscriber = self.subscribers.get(node_id) or self._add_subscriber(now, node_id)
         self._move_back(subscriber, position)
-        subscriber.lagging = subscriber.position < self.next_record
+        if subscriber.position < self.next_record:
+            subscriber.stop_waiting()
 
     def end_invitation(self, node_id: str) -> None:
-        if node_id in self.subscribers and self.subscribers[node_id].is_invited:
+        if node_id in self.subscribers and self.subscribers[node_id].interest is Interest.INVITED:
             self.remove(node_id)
 
     def rewind(
@@ -808,7 +680,7 @@ class TopicPublisher:
         subscriber = self.subscribers.pop(node_id, None)
         if subscriber is not None:
             self._set_arrived(subscriber, self.next_record)
-            self._stop_withholding(subscriber)
+            self.withheld.forget(subscriber, self.next_record)
             self.release()
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -829,7 +701,7 @@ class TopicPublisher:
         """
         subscribers = self.subscribers.values()
         end = self.next_record
-        return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
+        return all(s.interest is Interest.BY_PATTERN and s.position == end for s in subscribers)
 
     def past(self) -> PastTopic:
         """The state to keep of a settled topic."""
@@ -837,7 +709,8 @@ class TopicPublisher:
 
     def active(self) -> list[str]:
         """The subscribers that publishing waits for."""
-        return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
+        subscribers = self.subscribers.items()
+        return [node_id for node_id, s in subscribers if not s.delivery.is_lagging and node_id not in self._away]
 
     def awaited(self) -> list[str]:
         """The active subscribers that have not reported all messages."""
@@ -850,10 +723,11 @@ class TopicPublisher:
         return [
             node_id
             for node_id, subscriber in self.subscribers.items()
-            if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
+            if subscriber.delivery.is_lagging or (is_filling and subscriber.position == acked < self.next_record)
         ]
 
 
-def _is_reached(subscriber: _Subscriber, data: bytes | LargeFrame) -> bool:
+def _is_reached(subscriber: SubscriberState, data: bytes | LargeFrame) -> bool:
     """Whether a new frame is sent to a lagging subscriber, which gets only those of the publish socket."""
-    return subscriber.is_listening and not subscriber.is_withheld and not isinstance(data, LargeFrame)
+    is_listening = subscriber.interest is not Interest.ENLISTED
+    return is_listening and not subscriber.delivery.is_withheld and not isinstance(data, LargeFrame)

@@ -25,7 +25,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.topics import PublishedTopic
-from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect
 from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import PeerAddress
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket

@@ -5,15 +5,8 @@ from __future__ import annotations
 import pytest
 
 from zmesh.messaging.protocol.kept_frames import HeldFrame
-from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
-    MAX_HELD_FRAMES,
-    NotifySubscriber,
-    PublisherSignal,
-    SendRepair,
-    SubscriberLagging,
-    TopicPublisher,
-)
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherSignal, SendRepair, SubscriberLagging
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_HELD_FRAMES, TopicPublisher
 
 WINDOW = 1000
 

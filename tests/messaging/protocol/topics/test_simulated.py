@@ -7,8 +7,9 @@ import re
 import pytest
 
 from tests.subjects.broadcast import BroadcastSubject, Published, PublisherProcess, SubscriberProcess
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect
 from zmesh.messaging.protocol.topic_subscriber import Lost, SubscriberEffect, TopicSubscriber
-from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect, TopicPublisher
+from zmesh.messaging.protocol.topics import TopicPublisher
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import draw_scenario, run_trial
 

@@ -8,13 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects.broadcast import NamedPublisherProcess, PatternSubject
-from zmesh.messaging.protocol.topics import (
-    NotifySubscriber,
-    PublisherEffect,
-    PublisherSignal,
-    SubscriberLagging,
-    TopicPublisher,
-)
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect, PublisherSignal, SubscriberLagging
+from zmesh.messaging.protocol.topics import TopicPublisher
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Draw, Settings, draw_scenario, run_trial
 
@@ -86,7 +81,7 @@ class ForgetsTheLagging(TopicPublisher):
 
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
         effects = super().handle_timeout(now)
-        lagging = {name for name, subscriber in self.subscribers.items() if subscriber.lagging}
+        lagging = {name for name, subscriber in self.subscribers.items() if subscriber.delivery.is_lagging}
         return tuple(e for e in effects if isinstance(e, SubscriberLagging) or e.node_id not in lagging)
 
 

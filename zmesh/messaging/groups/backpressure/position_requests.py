@@ -7,6 +7,7 @@ from math import inf
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.session import SHARED_ACK_S
+from zmesh.messaging.protocol.subscriber_state import Interest
 from zmesh.messaging.protocol.topic_subscriber import PROMPT_POSITIONS_S
 from zmesh.messaging.protocol.topics import TopicPublisher
 from zmesh.messaging.runtime import NodeRuntime
@@ -53,7 +54,7 @@ class PositionRequests:
             if node_id in self._asked or not may_delay_acks:
                 continue
             # Skip a node that is only invited and has not subscribed yet, or lags so far that nobody waits for it.
-            is_active = not (subscriber.is_invited or subscriber.lagging)
+            is_active = not (subscriber.interest is Interest.INVITED or subscriber.delivery.is_lagging)
             if is_active and subscriber.position < publisher_state.next_record:
                 self._asked[node_id] = None
                 # Send the subscriber's known position. A higher number would make it request frames that are still in
