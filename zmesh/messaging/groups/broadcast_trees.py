@@ -598,7 +598,7 @@ class LocalDeliveryCredit:
     """Withholds a frame's flow control credit from the sender until all local agents have handled the frame.
 
     It is a ``GroupSource`` (see ``slow_consumers.py``). So it also says whether an agent is merely behind
-    (``is_blocked``), or has stalled (``is_held_up``). The ``ConsumerCredit`` of those methods is that agent's share.
+    (``needs_throttle``), or stalled (``is_stalled_by``). The ``ConsumerCredit`` of those methods is that agent's share.
     """
 
     __slots__ = ("_frame_credit", "_held_bytes", "_is_held", "_large_backlog_bytes", "origin")
@@ -627,12 +627,12 @@ class LocalDeliveryCredit:
             self._is_held = False
             self._frame_credit.release()
 
-    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+    def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
         """Whether the agent has a large backlog, and has finished no whole frame for ``BEHIND_S``."""
         consumer = credit.consumer
         return consumer.held_bytes >= self._large_backlog_bytes and now - consumer.oldest_credit_since >= BEHIND_S
 
-    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
+    def is_stalled_by(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the agent that holds ``credit`` has a large backlog, and has made no progress for ``wait_s``."""
         return credit.consumer.held_bytes >= self._large_backlog_bytes and now - credit.consumer.progress_at >= wait_s
 

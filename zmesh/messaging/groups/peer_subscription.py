@@ -427,23 +427,23 @@ class TopicFeed:
     def end(self) -> None:
         self.is_subscribed = False
 
-    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
-        """Like ``is_held_up``, for the fixed time after which an agent counts as behind."""
-        return self.is_held_up(credit, now, BEHIND_S)
+    def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
+        """Like ``is_stalled_by``, for the fixed time after which an agent counts as behind."""
+        return self.is_stalled_by(credit, now, BEHIND_S)
 
-    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Return whether the agent that holds ``credit`` is blocking the publisher. All of these must be true:
+    def is_stalled_by(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
+        """Return whether the agent that holds ``credit`` keeps the publisher waiting. All of these must be true:
 
-        - The publisher has been blocked for ``wait_s``.
+        - The publisher has waited for ``wait_s``.
         - The agent has had a backlog for half of ``wait_s``.
         - The agent's backlog is at least half as large as that of the average local receiver.
         """
-        # Waived bytes block nobody, because their credit was returned before the agent had handled them.
+        # Waived bytes delay nobody, because their credit was returned before the agent had handled them.
         backlog_bytes = credit.size - credit.waived_bytes
-        is_publisher_blocked = now - self._full_since >= wait_s
+        has_publisher_waited = now - self._full_since >= wait_s
         is_backlog_old = now - credit.since >= wait_s / 2
         is_backlog_large = 2 * backlog_bytes * self.subscriber.handlers >= self.subscriber.held_bytes
-        return is_publisher_blocked and is_backlog_old and is_backlog_large
+        return has_publisher_waited and is_backlog_old and is_backlog_large
 
 
 class IdleFeedScan:

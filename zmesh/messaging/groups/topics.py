@@ -964,12 +964,12 @@ class PublishedTopic(SendQueue):
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
-    def blocking_nodes(self) -> list[str]:
+    def limiting_nodes(self) -> list[str]:
         """Return the nodes, which may include this one, whose subscribers leave no room for publishing.
 
         Nodes on which a subscriber has asked for that, with ``Overflow.BLOCK``, are left out.
         """
-        nodes = self._parts.throttles.blocking_nodes(self.origin.group)
+        nodes = self._parts.throttles.limiting_nodes(self.origin.group)
         if self.is_waiting_for_peers:
             slow = self.machine.slow_subscribers()
             nodes += [node_id for node_id in self.machine.awaited() if node_id in slow]
@@ -979,14 +979,14 @@ class PublishedTopic(SendQueue):
         by_choice = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
         return [node_id for node_id in nodes if node_id not in by_choice]
 
-    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
-        return self.is_held_up(credit, now, BEHIND_S)
+    def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
+        return self.is_stalled_by(credit, now, BEHIND_S)
 
-    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether a stalled local agent is blocking this topic's publishers. ``credit`` identifies the agent.
+    def is_stalled_by(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
+        """Whether a stalled local agent keeps this topic's publishers waiting. ``credit`` identifies the agent.
 
-        An agent is stalled after ``wait_s`` seconds without progress. Publishers are blocked when the unhandled
-        messages on this node fill the flow control window.
+        That takes ``wait_s`` seconds without progress, and unhandled messages on this node that fill the flow control
+        window.
         """
         is_full = self._local_backlog_bytes >= self._runtime.window_bytes
         return is_full and credit.size > credit.waived_bytes and now - credit.consumer.progress_at >= wait_s

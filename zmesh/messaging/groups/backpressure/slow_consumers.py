@@ -1,22 +1,23 @@
-"""Detects slow subscribers, so that one stuck agent does not stall its whole group.
+"""Detects slow subscribers, so that one stalled agent does not stop its whole group.
 
 A publisher may have one *window* of bytes outstanding. Each message uses *credit* from that window, which returns when
 the message is handled. To *waive* credit is to return it before then. An agent's *backlog* is what it has received but
 not handled.
 
-An agent that does not keep up passes through these stages:
+Four words describe a *slow consumer*, an agent that does not keep up:
 
-1. It is *behind* once it has had a backlog for ``BEHIND_S``. If it has kept a publisher's window full for that long,
-   the publisher is *blocked*, and is asked to slow down (``throttle_requests.py``).
-2. After ``HOLD_UP_S``, the publisher is *held up*, or *stalled*, and the node reports an incident.
-3. If that also delays other subscribers, the agent is marked as *slow*. Publishers stop waiting for it, and it is
-   *skipped*: it misses the messages that do not fit into its buffer.
-4. When it has handled most of its backlog, it is told what it has missed, and the mark is removed.
+    word     the agent                                        what follows
+    behind   has had a backlog for ``BEHIND_S``               publishers that it keeps waiting are asked to slow down
+    stalled  has kept a publisher waiting for                 the node reports an incident, and skips the agent if that
+             ``STALL_LIMIT_S``, and so stalls it too          wait delays other subscribers
+    skipped  is not waited for, until it has handled most     it misses the messages that do not fit into its buffer,
+             of its backlog                                   and is told which
+    full     has reached its limit of memory                  all its publishers wait, so it may become stalled
 
-A backlog that is spread over many topics or publishers fills none of their windows. So an agent also has one limit of
-memory. There it is *full*: it stops all its publishers, and reaches stage 2 after ``HOLD_UP_S``.
+The limit of memory is needed because a backlog that is spread over many topics or publishers fills none of their
+windows. ``throttle_requests.py`` asks publishers to slow down.
 
-A subscription with ``Overflow.BLOCK`` never gets beyond stage 2, although the agent's other subscriptions may.
+A subscription with ``Overflow.BLOCK`` *blocks*: it is never skipped, although the agent's other subscriptions may be.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ from zmesh.messaging.protocol.topic_subscriber import ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S
 from zmesh.messaging.runtime import NodeRuntime
 
-# One agent may stall a publisher for this long. After a stall of ``LAG_LIMIT_S``, the publisher would stop waiting for
+# One agent may keep a publisher waiting for this long. After ``LAG_LIMIT_S``, the publisher would stop waiting for
 # this node, and even the node's healthy agents could miss messages.
-HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
+STALL_LIMIT_S: Final = LAG_LIMIT_S - 1.0
 # An agent counts as "behind" once it has had a backlog for this many seconds.
 BEHIND_S: Final = 2.0
 CHECK_INTERVAL_S: Final = 0.25
-# At most this many gaps are stored for a slow agent. A gap is a range of messages that the agent missed from one
+# At most this many gaps are stored for a skipped agent. A gap is a range of messages that the agent missed from one
 # publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
 # An agent is *full* once its backlog takes this many windows of memory, on all topics and from all publishers together.
@@ -73,11 +74,11 @@ class GroupSource(Protocol):
     def release(self, size: int) -> None:
         """Return ``size`` bytes of flow control credit to this source."""
 
-    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
-        """Whether the agent that holds ``credit`` has kept this source's sender without credit for ``BEHIND_S``."""
+    def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
+        """Whether the agent that holds ``credit`` is behind, and keeps this source's sender waiting."""
 
-    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the agent that holds ``credit`` has been stalling this source for ``wait_s`` seconds."""
+    def is_stalled_by(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
+        """Whether the agent that holds ``credit`` has kept this source's sender waiting for ``wait_s`` seconds."""
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -88,8 +89,8 @@ class ConsumerCredit(Struct, eq=False):
     """Counts the bytes that one agent has received from one source, but has not handled yet."""
 
     consumer: Consumer
-    # The source gets its credit back as the agent handles messages. This is None for a slow consumer, because sources
-    # do not wait for slow consumers.
+    # The source gets its credit back as the agent handles messages. This is None for a skipped agent, because sources
+    # do not wait for it.
     source: GroupSource | None
     topic: bytes
     size: int = 0
@@ -165,7 +166,7 @@ class Consumer:
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         # The agent has joined these groups or patterns with ``Overflow.BLOCK``.
-        self.blocked_groups: dict[str, None] = {}
+        self.blocking_groups: dict[str, None] = {}
         self.held_bytes = 0
         # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is its value at the last
         # periodic check. If the two differ, the agent has made progress.
@@ -196,11 +197,11 @@ class Consumer:
         # The agent has been full since this time, not counting excused time. The value is infinity if it is not full.
         self.full_since = inf
 
-        # -- while it is marked as slow
-        self.is_slow = False
-        # Recovery is measured against the backlog that the agent had when it was marked.
+        # -- while it is skipped
+        self.is_skipped = False
+        # Recovery is measured against the backlog that the agent had when the skipping began.
         self.initial_backlog_bytes = 0
-        # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
+        # A skipped agent still gets some urgent messages when its buffer is full. This counts their bytes.
         self.urgent_bytes = 0
         # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
         self.gaps: dict[Origin, tuple[int, int]] = {}
@@ -209,7 +210,7 @@ class Consumer:
         """Whether the agent must never be skipped on a group, or on any that a pattern matches."""
         if group is None:
             return False
-        return group in self.blocked_groups or any(covers(blocked, group) for blocked in self.blocked_groups)
+        return group in self.blocking_groups or any(covers(pattern, group) for pattern in self.blocking_groups)
 
     @property
     def is_full(self) -> bool:
@@ -265,12 +266,12 @@ class Consumer:
 
 
 class SlowConsumers:
-    """Keeps one stuck agent from blocking the delivery of published messages to other agents.
+    """Keeps one stalled agent from stopping the delivery of published messages to other agents.
 
-    A publisher gets its credit back only as this node's agents handle its messages, so a stuck agent stalls the
-    publisher. If the stall delays other agents for ``HOLD_UP_S``, the stuck agent is marked as a *slow consumer*.
+    A publisher gets its credit back only as this node's agents handle its messages, so one agent can keep it waiting.
+    If that delays other agents for ``STALL_LIMIT_S``, the agent is skipped.
 
-    Publishers do not wait for a slow consumer. It gets the messages that fit into its buffer, and is told which
+    Publishers do not wait for a skipped agent. It gets the messages that fit into its buffer, and is told which
     messages it has missed. An agent that makes progress avoids this by throttling its publishers
     (``ThrottleRequests``), unless that would hold back a faster subscriber.
     """
@@ -292,9 +293,9 @@ class SlowConsumers:
         self._mailboxes = mailboxes
         self._receivers = receivers
         self._missed = missed
-        # By default, this equals ``HOLD_UP_S``. If the configuration makes publishers wait longer than ``LAG_LIMIT_S``,
-        # it grows too, and still ends a second before they give up.
-        self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
+        # By default, this equals ``STALL_LIMIT_S``. If the configuration makes publishers wait longer than
+        # ``LAG_LIMIT_S``, it grows too, and still ends a second before they give up.
+        self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - STALL_LIMIT_S)
         self._buffer_bytes = ROOM_WINDOWS * runtime.window_bytes
         self._window_bytes = runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
@@ -321,9 +322,9 @@ class SlowConsumers:
         consumer = self._consumers.get(agent_id)
         if consumer is None:
             consumer = self._consumers[agent_id] = Consumer(agent_id, self._runtime.window_bytes)
-        if not consumer.is_slow or consumer.blocks(source.origin.group):
+        if not consumer.is_skipped or consumer.blocks(source.origin.group):
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
-        # Once a slow consumer has missed messages, its buffer counts as full until the gaps have been reported.
+        # Once a skipped agent has missed messages, its buffer counts as full until the gaps have been reported.
         if consumer.gaps or consumer.held_bytes >= self._buffer_bytes or consumer.is_full:
             if not urgent_bytes or consumer.urgent_bytes >= URGENT_BYTES:
                 return None
@@ -333,7 +334,7 @@ class SlowConsumers:
     def hold(self, credit: ConsumerCredit, size: int) -> int:
         """Add ``size`` bytes to an agent's backlog, and return how much of the publisher's credit they use.
 
-        The result is normally ``size``. It is 0 for a slow consumer, because publishers do not wait for slow consumers.
+        The result is normally ``size``. It is 0 for a skipped agent, because publishers do not wait for it.
         """
         consumer = credit.consumer
         source = credit.source
@@ -369,7 +370,7 @@ class SlowConsumers:
             self._runtime.loop.call_soon(self._notify_checked, consumer.full_since)
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
-        """Record that a slow consumer has missed ``count`` messages, starting at sequence number ``first``."""
+        """Record that a skipped agent has missed ``count`` messages, starting at sequence number ``first``."""
         detail = f"agent {agent_id} is a slow consumer: its mailbox was still full of earlier messages"
         self._runtime.losses.record(
             LossCause.TOPIC_GAP,
@@ -391,7 +392,7 @@ class SlowConsumers:
     # -- single agents -------------------------------------------------------------------------------------------------
 
     def never_stall_for(self, agent_id: int) -> None:
-        """Allow this agent to be marked as a slow consumer even if it delays no other agent.
+        """Allow this agent to be skipped even if it delays no other agent.
 
         By default, a publisher keeps waiting for an agent that is its only receiver.
         """
@@ -402,9 +403,9 @@ class SlowConsumers:
         """Record whether an agent subscribes to a group or pattern with ``Overflow.BLOCK``."""
         if is_on:
             consumer = self._consumers.setdefault(agent_id, Consumer(agent_id, self._runtime.window_bytes))
-            consumer.blocked_groups[group] = None
+            consumer.blocking_groups[group] = None
         elif agent_id in self._consumers:
-            self._consumers[agent_id].blocked_groups.pop(group, None)
+            self._consumers[agent_id].blocking_groups.pop(group, None)
 
     def get(self, agent_id: int) -> Consumer | None:
         return self._consumers.get(agent_id)
@@ -443,12 +444,12 @@ class SlowConsumers:
         return "" if slowest is None else self.describe(slowest.agent_id)
 
     def is_behind(self, agent_id: int) -> bool:
-        """Whether an agent is marked as slow, or has had a backlog from one publisher for at least ``BEHIND_S``."""
+        """Whether an agent is skipped, or has had a backlog from one publisher for at least ``BEHIND_S``."""
         consumer = self._consumers.get(agent_id)
         if consumer is None:
             return False
         limit = self._runtime.clock() - BEHIND_S
-        return consumer.is_slow or any(credit.since <= limit for credit in consumer.credits_held.values())
+        return consumer.is_skipped or any(credit.since <= limit for credit in consumer.credits_held.values())
 
     def forget(self, agent_id: int) -> None:
         """Forget an agent that was closed."""
@@ -461,17 +462,17 @@ class SlowConsumers:
     # -- the periodic check --------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> float:
-        """Measure the agents that have a backlog, and mark or unmark them as slow. Returns when to call this again."""
+        """Measure the agents that have a backlog, and begin or end their skipping. Returns when to call this again."""
         if now < self._check_at:
             return self._check_at if self.holding else inf
         self._check_at = now + CHECK_INTERVAL_S
         for consumer in list(self.holding):
             consumer.measure(now)
             self._check_memory(consumer)
-            if consumer.is_slow:
+            if consumer.is_skipped:
                 self._check_recovery(consumer)
             # The consumer may have just recovered.
-            if not consumer.is_slow:
+            if not consumer.is_skipped:
                 self._check_for_stall(consumer, now)
         self._notify_checked(now)
         return self._check_at if self.holding else inf
@@ -481,12 +482,12 @@ class SlowConsumers:
             callback(now)
 
     def _check_for_stall(self, consumer: Consumer, now: float) -> None:
-        """Deal with an agent that is stalling a publisher, or end its incident if it has recovered."""
+        """Deal with an agent that is stalled, or end its incident if it has recovered."""
         stalls_all = now - consumer.full_since >= self._wait_s
         stalled_sources = [
             (source, credit)
             for source, credit in consumer.credits_held.items()
-            if stalls_all or source.is_held_up(credit, now, self._wait_s)
+            if stalls_all or source.is_stalled_by(credit, now, self._wait_s)
         ]
         if not consumer.held_bytes:
             self.holding.pop(consumer, None)
@@ -507,7 +508,7 @@ class SlowConsumers:
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
         stalled_sources = [pair for pair in stalled_sources if not consumer.blocks(pair[0].origin.group)]
         if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
-            self._mark_as_slow(consumer)
+            self._begin_skipping(consumer)
         elif not consumer.is_full:
             # The agent is the only receiver, so let its backlog grow instead of skipping it. Only local publishers need
             # this, because those on other nodes stop waiting by themselves.
@@ -516,7 +517,7 @@ class SlowConsumers:
                     credit.waive()
 
     def may_skip(self, consumer: Consumer, source: GroupSource, topic: bytes) -> bool:
-        """Whether an agent is marked as slow if it stalls this source."""
+        """Whether an agent is skipped if it stalls this source."""
         if consumer.blocks(source.origin.group):
             return False
         if consumer.is_full and source.origin.node_id != self._runtime.node_id:
@@ -524,11 +525,11 @@ class SlowConsumers:
         delays_others = source.serves_other_nodes or self._receivers(topic) > 1
         return delays_others or not consumer.may_stall_publishers
 
-    def _mark_as_slow(self, consumer: Consumer) -> None:
-        """Mark an agent as a slow consumer, and return the credit that it holds, except where it blocks."""
+    def _begin_skipping(self, consumer: Consumer) -> None:
+        """Stop waiting for an agent, and return the credit that it holds, except where it blocks."""
         credits_held = consumer.credits_held
         consumer.credits_held = {}
-        consumer.is_slow = consumer.held_bytes != 0
+        consumer.is_skipped = consumer.held_bytes != 0
         consumer.initial_backlog_bytes = consumer.held_bytes
         for source, credit in credits_held.items():
             if consumer.blocks(source.origin.group):
@@ -538,21 +539,21 @@ class SlowConsumers:
                 credit.source = None
 
     def resume_waiting(self, consumer: Consumer) -> None:
-        """Stop skipping a slow consumer, because its publishers have agreed to slow down."""
-        consumer.is_slow = False
+        """Stop skipping an agent, because its publishers have agreed to slow down."""
+        consumer.is_skipped = False
         self._report_gaps(consumer)
 
     def _check_recovery(self, consumer: Consumer) -> None:
-        """Handle the recovery of a slow consumer.
+        """Handle the recovery of a skipped agent.
 
         Nothing happens until the agent's buffer is half empty. The agent is then told which messages it has missed. If
-        its backlog has also shrunk to a quarter of its initial size, the agent no longer counts as slow.
+        its backlog has also shrunk to a quarter of its initial size, the agent is no longer skipped.
         """
         if consumer.held_bytes > self._buffer_bytes // 2:
             return
         self._report_gaps(consumer)
         if consumer.held_bytes <= consumer.initial_backlog_bytes // 4:
-            consumer.is_slow = False
+            consumer.is_skipped = False
 
     def _report_gaps(self, consumer: Consumer) -> None:
         gaps = consumer.gaps

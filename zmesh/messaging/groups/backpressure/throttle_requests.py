@@ -3,18 +3,17 @@
 A publisher stops waiting for a subscriber that keeps its flow control window full for too long, and the subscriber then
 misses messages. A *throttle* prevents that for an agent that is slow but working. Whenever the agent makes progress,
 its node sends the publisher an *allowance*: the number of further bytes that it may publish. ``throttles.py`` is the
-publisher's side.
+publisher's side, and ``slow_consumers.py`` defines *behind*, *stalled*, *skipped* and *full*.
 
 An agent's *backlog* is the bytes that it has received but not handled, ``Consumer.held_bytes``. For example:
 
-1. An agent's backlog has kept a publisher's window full for ``BEHIND_S``, so the publisher counts as *blocked*.
+1. An agent is behind: its backlog has kept a publisher's window full for ``BEHIND_S``.
 2. The agent handles another message, and ``update`` sends the publisher a ``ThrottleRequest`` with an allowance.
 3. The publisher may compare its subscribers (``BacklogQuery``), and answers with a ``ThrottleGrant``.
 4. Each further progress earns another allowance, until the backlog is small and ``update`` ends the throttle.
 
-After ``LAG_LIMIT_S`` without progress, the publisher stops waiting. An agent that nobody waits for is being *skipped*.
-
-An agent that is *full*, because it has reached its limit of memory, throttles all its publishers even without progress.
+After ``LAG_LIMIT_S`` without progress, the publisher stops waiting. A full agent throttles all its publishers even
+without progress.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class _AgentThrottles:
         self.wanted_bytes = wanted_bytes
         # Maps each target to the time at which its publisher last granted the throttle, or to ``-inf`` if it has not.
         self.targets: dict[_Target, float] = {}
-        # Only work after this time earns an allowance. An agent that has been stuck ever since its publisher began to
+        # Only work after this time earns an allowance. An agent that has done no work since its publisher began to
         # wait gets none.
         publisher_waits_since = now - BEHIND_S
         self.counts_work_after = publisher_waits_since + WORK_NOTICED_WITHIN_S
@@ -138,8 +137,8 @@ class ThrottleRequests:
         for agent_id, agent in list(self._throttling_agents.items()):
             consumer = agent.consumer
             has_caught_up = consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2
-            is_given_up = agent.is_full and consumer.is_slow
-            agent.is_full = consumer.is_full and not consumer.is_slow
+            is_given_up = agent.is_full and consumer.is_skipped
+            agent.is_full = consumer.is_full and not consumer.is_skipped
             if has_caught_up or is_given_up:
                 del self._throttling_agents[agent_id]
                 self._send(agent, allowance_bytes=None)
@@ -147,7 +146,7 @@ class ThrottleRequests:
                 self._send(agent, agent.take_allowance())
                 if agent.is_full and not self._is_refused_by_peer(agent, now):
                     consumer.excuse_until(consumer.worked_at)
-            elif consumer.blocked_groups:
+            elif consumer.blocking_groups:
                 # An agent with ``Overflow.BLOCK`` gets its throttles even without progress, to limit its backlog.
                 due = (target for target, granted_at in agent.targets.items() if now - granted_at >= BEHIND_S)
                 self._send(agent, allowance_bytes=0, only=[target for target in due if consumer.blocks(target.group)])
@@ -161,7 +160,7 @@ class ThrottleRequests:
         )
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
-        """Begin to throttle the publishers that an agent is blocking, or whose messages it is missing."""
+        """Begin to throttle the publishers that an agent keeps waiting, or whose messages it is missing."""
         window_bytes = self._runtime.window_bytes
         # The keys are the sources of the backlog, such as a peer's topic. Each value is the part from that source.
         credits_held = consumer.credits_held
@@ -172,13 +171,13 @@ class ThrottleRequests:
             targets = self._targets_covering(consumer, all_origins)
             wanted_bytes = min(consumer.held_bytes, MAX_BACKLOG_WINDOWS * window_bytes) // 2
         else:
-            # Throttle the publishers that are blocked. If the agent's pace is low, also throttle those that would be
-            # blocked in ``BEHIND_S``, because an outage until then would make it miss messages.
+            # Throttle the publishers that have waited for long. If the agent's pace is low, also throttle those that
+            # would have in ``BEHIND_S``, because an outage until then would make it miss messages.
             has_low_pace = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
             lookahead_s = BEHIND_S if has_low_pace else 0.0
             as_of = now + lookahead_s
-            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, as_of)]
-            targets = [_Target(origin.node_id, origin.group) for origin in blocked]
+            origins = [source.origin for source, credit in credits_held.items() if source.needs_throttle(credit, as_of)]
+            targets = [_Target(origin.node_id, origin.group) for origin in origins]
             if origins_with_missed_messages:
                 targets += self._targets_covering(consumer, list(origins_with_missed_messages))
             # The present backlog is too large, so aim for half of it, and for no more than fits into one window.
@@ -229,7 +228,7 @@ class ThrottleRequests:
                 credit.waive()
 
         # An agent that is being skipped gets all messages again once each of its publishers has a recent grant.
-        may_resume = consumer.is_slow and not consumer.is_full
+        may_resume = consumer.is_skipped and not consumer.is_full
         if may_resume and now - min(agent.targets.values()) < LAG_LIMIT_S:
             self._consumers.resume_waiting(consumer)
 
@@ -261,8 +260,8 @@ class ThrottleRequests:
         consumer = self._consumers.get(agent_id)
         if consumer is None or not consumer.held_bytes:
             return 0
-        is_behind = bool(mailbox.backlog) and consumer.delay_s >= KEEPS_UP_DELAY_S
-        if not is_behind and agent_id not in self._throttling_agents:
+        keeps_up = not mailbox.backlog or consumer.delay_s < KEEPS_UP_DELAY_S
+        if keeps_up and agent_id not in self._throttling_agents:
             return 0
         if self._runtime.clock() - consumer.worked_at > LAG_LIMIT_S:
             return None

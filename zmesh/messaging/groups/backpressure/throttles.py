@@ -185,7 +185,7 @@ class Throttles:
         in_force = (throttle for _, throttle in self._throttles_of(group) if throttle.is_in_force)
         return min((throttle.room_bytes for throttle in in_force), default=MAX_NUMBER)
 
-    def blocking_nodes(self, group: str | None) -> list[str]:
+    def limiting_nodes(self, group: str | None) -> list[str]:
         """Return the nodes whose throttles leave no room for publishing to a group."""
         throttles = self._throttles_of(group)
         return [node_id for node_id, throttle in throttles if throttle.is_in_force and throttle.room_bytes <= 0]

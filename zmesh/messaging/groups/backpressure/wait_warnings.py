@@ -40,7 +40,7 @@ class WaitingTopic(Protocol):
     @property
     def waiting_senders(self) -> int: ...
 
-    def blocking_nodes(self) -> list[str]: ...
+    def limiting_nodes(self) -> list[str]: ...
 
 
 class _Waits(Struct):
@@ -81,7 +81,7 @@ class WaitWarnings:
         if self._topics and now >= self._sample_at:
             self._sample_at = now + SAMPLE_INTERVAL_S
             self._topics = {topic: None for topic in self._topics if topic.waiting_senders}
-            groups = {node_id: topic.origin.group for topic in self._topics for node_id in topic.blocking_nodes()}
+            groups = {node_id: topic.origin.group for topic in self._topics for node_id in topic.limiting_nodes()}
             for node_id, group in groups.items():
                 self._count_wait(node_id, group, now)
         return self._sample_at if self._topics else inf
