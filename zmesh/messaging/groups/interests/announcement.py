@@ -130,7 +130,7 @@ class PublisherAnnouncement:
         """Before the first broadcast, wait until the subscribers have shown that they listen to this process.
 
         A peer's socket for an earlier process of this node reconnects by itself, and repeats its subscriptions. The
-        peer drops what arrives there, and subscribes anew once it has this process's record. Only a position, which
+        peer drops what arrives there, and subscribes again once it has this process's record. Only a position, which
         names the incarnation, tells the two subscriptions apart.
         """
         try:
