@@ -225,6 +225,17 @@ def test_a_lagging_subscriber_does_not_stop_publishing(publisher: TopicPublisher
     assert publisher.held_bytes == 0
 
 
+def test_a_subscriber_is_not_waited_for_once_it_is_away() -> None:
+    away: list[str] = []
+    publisher = TopicPublisher(WINDOW, away=away)
+    publisher.subscribe(0.0, "dead")
+    publish(publisher, 1, bytes(WINDOW))
+    assert (publisher.room_bytes, publisher.acked) == (0, 1)
+    away.append("dead")
+    publisher.release()
+    assert (publisher.room_bytes, publisher.acked) == (WINDOW, 2)
+
+
 def test_frames_are_not_held_when_all_subscribers_lag(publisher: TopicPublisher) -> None:
     publisher.subscribe(0.0, "stopped")
     publish(publisher, 1, bytes(WINDOW))
