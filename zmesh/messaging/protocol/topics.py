@@ -77,6 +77,8 @@ MAX_LATE_FRAMES: Final = 32
 # These avoid enum lookups on the hot paths.
 DROPPING: Final = Delivery.DROPPING
 INVITED: Final = Interest.INVITED
+# Most topics never withhold frames. They share this object, which stays empty, to save memory.
+_NONE_WITHHELD: Final = WithheldSubscribers(window_bytes=0)
 
 
 class PastTopic(Struct, frozen=True):
@@ -144,7 +146,7 @@ class TopicPublisher:
         self.held_bytes = 0  # The total size of the frames in ``_held_frames``.
         self.next_record = past.next_record  # The next published message gets this number.
         self.was_published_to = False
-        self.withheld = WithheldSubscribers(window_bytes)
+        self.withheld = _NONE_WITHHELD
         self._past = past
 
     # -- holding frames until they are acknowledged --------------------------------------------------------------------
@@ -217,7 +219,12 @@ class TopicPublisher:
         # What seems to be in flight to an older node may be waiting for the handlers of its other topics.
         is_stalled = path.reports_arrivals and path.is_stalled(now)
         if path.is_overloaded and (subscriber.delivery.is_lagging or is_stalled):
-            self.withheld.add(now, subscriber, self.next_record)
+            self._withhold(now, subscriber)
+
+    def _withhold(self, now: float, subscriber: SubscriberState) -> None:
+        if self.withheld is _NONE_WITHHELD:
+            self.withheld = WithheldSubscribers(self._window)
+        self.withheld.add(now, subscriber, self.next_record)
 
     def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
@@ -420,7 +427,7 @@ class TopicPublisher:
         kept = next(iter(self._kept.frames_from(self._group, start)), None)
         may_catch_up = is_continuing and not subscriber.delivery.is_skipped and position >= subscriber.skipped_below
         if may_catch_up and kept is not None and kept.first < oldest:
-            self.withheld.add(now, subscriber, self.next_record)
+            self._withhold(now, subscriber)
             self._set_arrived(subscriber, subscriber.position)
             self.release()
             lacking = self._frames_from(subscriber.position)
@@ -590,7 +597,7 @@ class TopicPublisher:
         subscriber = self.subscribers[node_id]
         if subscriber.delivery is not Delivery.DROPPING:
             self._skip(subscriber)
-            self.withheld.add(now, subscriber, self.next_record)
+            self._withhold(now, subscriber)
 
     def skip_slowest(self, may_skip: Collection[str]) -> list[str]:
         """Stop waiting for the subscribers that fill the window, as far as they are in ``may_skip``. Returns them."""
