@@ -87,18 +87,14 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.paths import SMALL_MESSAGE_BYTES, SubscriberPaths
 from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
 from zmesh.messaging.protocol.topic_codec import WaitingChoice
-from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
-    MAX_LATE_FRAMES,
-    TAIL_WAIT,
+from zmesh.messaging.protocol.topic_effects import (
     NotifySubscriber,
-    PastTopic,
     PublisherEffect,
     PublisherSignal,
     SendRepair,
     SubscriberLagging,
-    TopicPublisher,
 )
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_LATE_FRAMES, TAIL_WAIT, PastTopic, TopicPublisher
 from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import CLASSES_HEADER
@@ -510,11 +506,11 @@ class PublishedTopic(SendQueue):
             return frame
         if parts.links.uses_preambles:
             parts.links.send_preambles(machine.subscribers)
-        if not machine.withheld_count:
+        if not machine.withheld.count:
             parts.publish_socket.publish(data)  # This call never blocks.
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             # A small urgent frame takes both paths, and subscribers drop the copy that arrives second.
-            receivers = machine.subscribers if machine.withheld_count else machine.active()
+            receivers = machine.subscribers if machine.withheld.count else machine.active()
             link_copies = tuple(SendRepair(node_id, (data,)) for node_id in receivers if node_id not in parts.away)
         if link_copies:
             self.notify_subscribers(link_copies, frame.priority)
@@ -558,7 +554,7 @@ class PublishedTopic(SendQueue):
             if unicast.is_too_large(node_id, size):
                 unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
                 self.skip_too_large(node_id, subscriber.position)
-            elif not subscriber.lagging:
+            elif not subscriber.delivery.is_lagging:
                 self._parts.large.send(node_id, self.topic, frame)
 
     def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
@@ -589,7 +585,7 @@ class PublishedTopic(SendQueue):
             self._drop_on_crowded_paths(batch.now, record_groups)
         for node_id, subscriber in machine.subscribers.items():
             # Do not batch for a lagging subscriber, because ``_send_frame`` may have to leave it out.
-            is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
+            is_open = not subscriber.delivery.is_lagging and (node_id in frames or batch.open(node_id))
             if not is_open:
                 return False
 
@@ -660,7 +656,7 @@ class PublishedTopic(SendQueue):
             self._parts.awaiting_acks.pop(self, None)
         else:
             self._parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
-            if self.machine.withheld_count and not self.has_full_subscriber(node_id):
+            if self.machine.withheld.count and not self.has_full_subscriber(node_id):
                 self.notify_subscribers(self.machine.next_page(now, node_id))
             self.skip_too_large(node_id, position)
         if self._parts.shared_windows.waiting:
@@ -968,12 +964,12 @@ class PublishedTopic(SendQueue):
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
-    def blocking_nodes(self) -> list[str]:
+    def limiting_nodes(self) -> list[str]:
         """Return the nodes, which may include this one, whose subscribers leave no room for publishing.
 
         Nodes on which a subscriber has asked for that, with ``Overflow.BLOCK``, are left out.
         """
-        nodes = self._parts.throttles.blocking_nodes(self.origin.group)
+        nodes = self._parts.throttles.limiting_nodes(self.origin.group)
         if self.is_waiting_for_peers:
             slow = self.machine.slow_subscribers()
             nodes += [node_id for node_id in self.machine.awaited() if node_id in slow]
@@ -983,14 +979,14 @@ class PublishedTopic(SendQueue):
         by_choice = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
         return [node_id for node_id in nodes if node_id not in by_choice]
 
-    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
-        return self.is_held_up(credit, now, BEHIND_S)
+    def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
+        return self.is_stalled_by(credit, now, BEHIND_S)
 
-    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether a stalled local agent is blocking this topic's publishers. ``credit`` identifies the agent.
+    def is_stalled_by(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
+        """Whether a stalled local agent keeps this topic's publishers waiting. ``credit`` identifies the agent.
 
-        An agent is stalled after ``wait_s`` seconds without progress. Publishers are blocked when the unhandled
-        messages on this node fill the flow control window.
+        That takes ``wait_s`` seconds without progress, and unhandled messages on this node that fill the flow control
+        window.
         """
         is_full = self._local_backlog_bytes >= self._runtime.window_bytes
         return is_full and credit.size > credit.waived_bytes and now - credit.consumer.progress_at >= wait_s

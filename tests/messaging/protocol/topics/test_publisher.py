@@ -5,15 +5,8 @@ from __future__ import annotations
 import pytest
 
 from zmesh.messaging.protocol.kept_frames import HeldFrame
-from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
-    MAX_HELD_FRAMES,
-    NotifySubscriber,
-    PublisherSignal,
-    SendRepair,
-    SubscriberLagging,
-    TopicPublisher,
-)
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherSignal, SendRepair, SubscriberLagging
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_HELD_FRAMES, TopicPublisher
 
 WINDOW = 1000
 
@@ -230,6 +223,17 @@ def test_a_lagging_subscriber_does_not_stop_publishing(publisher: TopicPublisher
     publish(publisher, 1, b"next", now=6.0)
     publisher.receive_position(6.1, "well", 3)
     assert publisher.held_bytes == 0
+
+
+def test_a_subscriber_is_not_waited_for_once_it_is_away() -> None:
+    away: list[str] = []
+    publisher = TopicPublisher(WINDOW, away=away)
+    publisher.subscribe(0.0, "dead")
+    publish(publisher, 1, bytes(WINDOW))
+    assert (publisher.room_bytes, publisher.acked) == (0, 1)
+    away.append("dead")
+    publisher.release()
+    assert (publisher.room_bytes, publisher.acked) == (WINDOW, 2)
 
 
 def test_frames_are_not_held_when_all_subscribers_lag(publisher: TopicPublisher) -> None:
