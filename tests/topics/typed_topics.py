@@ -29,4 +29,4 @@ async def asynchronous(mesh: zmesh.AsyncClient, network: zmesh.AgentNetwork) -> 
 async def messages(network: zmesh.AgentNetwork, agent: zmesh.Agent) -> None:
     await network.send_message(zmesh.AgentMessage(1, zmesh.Capability("shout"), b"hello"))
     assert_type((await anext(agent)).to_agent, int | None)
-    zmesh.AgentMessage(1, "shout")  # type: ignore[arg-type]
+    zmesh.AgentMessage(1, "shout")  # type: ignore[arg-type]  # A bare name must be refused as a receiver.

@@ -86,7 +86,8 @@ def revoke(hub):
 async def letters_of(mesh, node, count):
     """Wait until a node has this many dead letters, and check that the revocation has caused all of them."""
     async with asyncio.timeout(30):
-        while len(letters := await node.call(node.network.dead_letters)) < count:  # noqa: ASYNC110  # See above.
+        list_letters = functools.partial(node.call, node.network.dead_letters)
+        while len(letters := await list_letters()) < count:  # noqa: ASYNC110  # No event announces a dead letter.
             await asyncio.sleep(0.1)
     assert [("laptop was revoked" in letter.error, letter.attempts) for letter in letters] == [(True, 0)] * count
     return [letter.letter for letter in letters]

@@ -80,9 +80,11 @@ class TrafficTrial:
         if Kind.ACTOR in self._plan.load.kinds:
             await self._run_on_server(self._server.record_actor_calls())
         deadline = self._now + DELIVERY_S
-        # The receivers run on other simulated event loops, which cannot set an event of this one.
-        while self._now < deadline and any(invariants.check_delivery(self.history)):  # noqa: ASYNC110  # See above.
+        while self._now < deadline and self._has_undelivered():  # noqa: ASYNC110  # Other event loops deliver them.
             await asyncio.sleep(1.0)
+
+    def _has_undelivered(self) -> bool:
+        return any(invariants.check_delivery(self.history))
 
     @property
     def _server(self) -> Application:
