@@ -288,7 +288,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     is_revived: bool = False
     # The node has just started, and the replicas may still lack writes that are on its disk.
     has_unshared_writes: bool = False
-    # The node is leaving the mesh, and its handlers have stopped. Peers with a link have had a ``LeaveNotice`` before.
+    # The node is leaving the mesh, and takes no more work or replicas. Peers with a link also get a ``LeaveNotice``.
     is_leaving: bool = False
     # The node has not revived its stopped siblings, because nobody has needed their state. A peer makes it do so.
     has_deferred_state: bool = False

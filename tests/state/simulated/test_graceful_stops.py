@@ -343,6 +343,49 @@ def test_replica_that_has_just_restarted_hands_its_shards_over(uptime_s):
     check(scenario)
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize(("uptime_s", "delay_s"), [(0, 0.3), (0, 0), (0.05, 0.1)])
+@pytest.mark.parametrize("newcomer", ["c", "d", "b/2"])
+def test_no_node_counts_on_one_that_stops_before_it_has_met_the_mesh(newcomer, uptime_s, delay_s):
+    """The newcomer is a voter, a node without a vote, or a voter's sibling."""
+
+    async def scenario(trial):
+        programs = await trial.start(a=[True], b=[True, True], c=[True], d=[True], server=[None])
+        by_name = {program.name: program for program in programs}
+        for name in ("b/2", "c", "d"):
+            await trial.stop(by_name[name])
+        await return_with_slow_exit(trial, by_name[newcomer])
+        await trial.stop_and_check("server", {newcomer: uptime_s, "a": uptime_s + delay_s, "b": uptime_s + delay_s})
+
+    check(scenario)
+
+
+def test_leader_gives_no_vote_to_a_node_that_stops_before_it_has_met_the_mesh():
+    async def scenario(trial):
+        *_, newcomer, _ = await trial.start(a=[True], b=[True], c=[True], server=[None])
+        await trial.stop(newcomer)
+        await return_with_slow_exit(trial, newcomer)
+        await trial.stop_and_check("server", {"c": 0, "a": 0.3, "b": 0.3})
+
+    check(scenario)
+
+
+def test_no_shard_relies_on_a_node_that_stops_before_it_has_met_the_mesh():
+    async def scenario(trial):
+        _, newcomer, _ = await trial.start(server=[True], left=[False], right=[False])
+        await trial.stop(newcomer)
+        await return_with_slow_exit(trial, newcomer)
+        await trial.stop_and_check("server", {"left": 0, "right": 0.5})
+
+    check(scenario)
+
+
+async def return_with_slow_exit(trial, program):
+    await asyncio.sleep(1)
+    await trial.restart(program)
+    delay_exit(program, 2.0)
+
+
 @pytest.mark.slow
 def test_shards_do_not_leave_with_a_visitor_that_outlasts_all_voters():
     async def scenario(trial):

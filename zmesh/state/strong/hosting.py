@@ -135,7 +135,8 @@ class HostingRules:
 
     def _siblings(self) -> list[NodeRecord]:
         nodes = self._placement.current.nodes
-        return [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
+        local = [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes]
+        return [record for record in local if record.node_id != self._own and not record.is_leaving]
 
     def better_hosts(self, own: NodeRecord, name: str) -> list[str]:
         """Return the nodes that should run the replica rather than this one. A lower rank is better."""

@@ -330,6 +330,7 @@ class MemberSelector:
     def trusted_successors(self, replica: RaftReplica, voters: Sequence[str], leaving: Sequence[str]) -> list[str]:
         """Return the nodes to which this one may leave its vote at shutdown. The members in ``leaving`` stop too."""
         available = self.available()
+        leaving = [*leaving, *self._leaving_by_record(available)]
         successors = self.successors()
         own_member = self._own_member(available)
         others = [node for node in available if node.name in successors]
@@ -349,7 +350,14 @@ class MemberSelector:
             if node.name in leaving or node.voter_preference == VoterPreference.NO_VOTE
         }
         names = {node.name for node in candidates}
-        return [node for node in self.eligible_nodes() if machine_of(node.name) in machines and node.name not in names]
+        siblings = [node for node in self.eligible_nodes() if machine_of(node.name) in machines]
+        excluded = {*names, *self._leaving_by_record(siblings)}
+        return [node for node in siblings if node.name not in excluded]
+
+    def _leaving_by_record(self, nodes: Sequence[AvailableNode]) -> list[str]:
+        """Those whose host's record says that it is leaving. A node that has not met the mesh has no other way."""
+        records = {node.name: self._placement.current.up.get(self._host.host_of(node.name)) for node in nodes}
+        return [name for name, record in records.items() if record is not None and record.is_leaving]
 
     def _own_member(self, available: Sequence[AvailableNode]) -> AvailableNode:
         """Describe the member that this node runs. If ``available`` omits it, this node's record stands in for it."""
@@ -396,6 +404,7 @@ class MemberSelector:
         # No vote may pass to a member that is shutting down, because it may already have stopped its replica. Such a
         # member keeps its own vote for its return, unless the voters change anyway.
         leaving = _leaving_members(_items_in(replica, LEAVING_PREFIX), self._placement.current)
+        leaving += self._leaving_by_record(available)
         is_removal_due = bool(must_leave)
         must_leave += [name for name in leaving if is_removal_due or name not in status.configuration.electorate]
         plan = self._planner.plan_next(

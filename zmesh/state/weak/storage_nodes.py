@@ -119,6 +119,11 @@ class StorageNodes:
         self._refresh_member_cache()
         return self._live_candidates
 
+    def leaving_candidates(self) -> list[str]:
+        """The candidates whose record says that they are leaving."""
+        nodes = self._registry.table.nodes
+        return [name for name, _ in self.find_candidates() if nodes[name].record.is_leaving]
+
     def eligible_records(self) -> list[NodeRecord]:
         self._refresh_member_cache()
         return self._eligible
