@@ -106,7 +106,7 @@ class AgentManager:
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
         self._matcher = matcher = AddressMatcher(runtime, registry)
         self.held = HeldMessages(
-            plane, registry, matcher, resume_window_s, self.homes.outbox_to, appender.wait_and_append
+            plane, registry, self.router, matcher, resume_window_s, self.homes.outbox_to, appender.wait_and_append
         )
         self.recipients = Recipients(
             plane, registry, self.router, matcher, self.groups, durable, directory, self.agents.by_id, member_absence_s

@@ -220,6 +220,7 @@ class Outbox(SendQueue):
         "earliest_deadline",
         "full_mailboxes",
         "ids",
+        "is_abandoned",
         "last_capability",
         "loads",
         "next_record",
@@ -257,6 +258,8 @@ class Outbox(SendQueue):
         # record number from which on the value applies, and ``last_capability`` is the last value.
         self.capabilities: dict[int, Capability | None] | None = None
         self.last_capability: Capability | None = None
+        # The peer has left the mesh, and this outbox transmits nothing more (see ``Link.abandon``).
+        self.is_abandoned = False
         # ``append_control`` and ``append_for_request`` reuse their last routes.
         self._control_route: Route | None = None
         self._correlated_route: Route | None = None

@@ -207,13 +207,30 @@ class OpenRequests:
             if not future.done():
                 future.set_exception(_copy_of(error))
 
+    def fail_unsent(self, outbox: Outbox) -> bool:
+        """Fail the requests that were never transmitted to a peer that has left. Returns whether there were any.
+
+        They get ``UnknownAgent``, as they would have a moment later. Their callers can then safely ask another agent.
+        """
+        unsent = [number for number in outbox.requests if not outbox.is_sent(number)]
+        for number in unsent:
+            request = outbox.requests.pop(number)
+            if not request.future.done():
+                request.future.set_exception(_left_before_request(request.route))
+        return bool(unsent)
+
     async def wait_to_send(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
         """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
 
-        Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost first.
+        Raises ``RequestTimeout`` after ``timeout_s``, ``PeerLost`` if the peer is lost first, or ``UnknownAgent`` if it
+        has left the mesh.
         """
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
+        except PeerLost:
+            if route.outbox.is_abandoned:
+                raise _left_before_request(route) from None
+            raise
         except TimeoutError:
             self._statistics.requests_timed_out += 1
             raise no_answer(route.to_agent, timeout_s) from None
@@ -479,6 +496,11 @@ def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     error.agent_id = agent_id
     error.waited_s = timeout_s
     return error
+
+
+def _left_before_request(route: Route) -> UnknownAgent:
+    node_id = route.outbox.origin.node_id
+    return UnknownAgent(f"agent {route.to_agent} was on node {node_id}, which left before the request was sent")
 
 
 def _copy_of(error: NetworkError) -> NetworkError:

@@ -57,6 +57,7 @@ class Stream:
         "_stalled_messages",
         "address",
         "drop",
+        "is_for_link",
         "is_lasting",
         "is_open",
         "on_timeout",
@@ -69,6 +70,8 @@ class Stream:
         """Internal. Only zmesh creates these objects."""
         self.is_lasting = is_lasting
         """Internal. Whether the stream stands for a reliable link, which does not break while both processes live."""
+        self.is_for_link = False
+        """Internal. Whether the stream connects only while its target ``is_listening``."""
         self.source = source
         """The host that opened the stream."""
         self.address = address
@@ -166,7 +169,7 @@ class Stream:
         if self.is_open or has_ended:
             return
         target = self.source.world.network.at_address.get(self.address)
-        is_target_down = target is None or target.process is None
+        is_target_down = target is None or target.process is None or (self.is_for_link and not target.is_listening)
         if is_target_down or self._is_stalled or self._is_return_path_stalled:
             self._connect_later()
             return

@@ -490,6 +490,7 @@ class Host:
         "identity",
         "inbox",
         "incarnation",
+        "is_listening",
         "is_open",
         "is_paused",
         "links",
@@ -530,6 +531,8 @@ class Host:
         """Internal. How many processes have been started on this host."""
         self.has_power = True
         """Internal. While the host has power, its kernel answers for processes that are gone."""
+        self.is_listening = True
+        """Internal. Whether the port for links is open. A leaving node closes it shortly before its process ends."""
         self.changed_at = -INFINITY
         """Internal. When the process was last stopped, restarted or resumed."""
 

@@ -58,6 +58,12 @@ def warnings(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+def delay_member_events(program, delay_s, monkeypatch):
+    node = node_of(program.network)
+    notify_later = partial(node.plane.runtime.loop.call_later, delay_s, node.member_events.notify)
+    monkeypatch.setattr(node.member_events, "notify", notify_later)
+
+
 async def begin_slow_exit(mesh, node):
     """Let a node leave with a message for a machine that is off, which takes 15 s. Returns the future of the exit."""
     absent = await mesh.node("absent")
@@ -228,6 +234,184 @@ async def test_a_sender_that_got_no_notice_keeps_only_what_waits_for_ready(mesh,
     assert sorted(handler.got) == [1, 2, 4]
 
 
+async def stop_unnoticed(mesh, worker_count=2):
+    """Stop the first worker, to which the planner has never connected. Returns before the planner learns of that."""
+    await mesh.node("hub")
+    workers = [await mesh.node(f"worker{index}", voter=False) for index in range(worker_count)]
+    handlers = [Handler() for _ in workers]
+    for index, (worker, handler) in enumerate(zip(workers, handlers, strict=True)):
+        await worker.agent(ROBOT + index, [WORK.name], handler)
+    desk = await mesh.node("desk", client=True)
+    planner = await desk.agent()
+    await asyncio.sleep(3)
+    await stop(workers[0])
+    assert ROBOT in [agent.agent_id for agent in desk.network.registry.agents(WORK.name)]
+    return desk, planner, workers, handlers
+
+
+async def read_stream(agent, to, payload, **options):
+    return [item async for item in agent.stream(to, payload, **options)]
+
+
+@pytest.mark.parametrize("size", [8, 200_000, 3_000_000])
+@pytest.mark.parametrize("way", ["send", "request", "stream"])
+@directed
+async def test_what_was_never_sent_to_a_worker_that_has_left_goes_to_another(mesh, way, size, caplog):
+    desk, planner, _, handlers = await stop_unnoticed(mesh)
+    send = {"send": planner.send, "request": planner.request, "stream": partial(read_stream, planner)}[way]
+    results = await asyncio.gather(*(desk.call(send, WORK, b"%*d" % (size, number)) for number in range(6)))
+    if way == "send":
+        await asyncio.gather(*(desk.call(receipt.handled) for receipt in results))
+    await asyncio.sleep(2)
+    assert sorted(handlers[1].got) == list(range(6))
+    assert warnings(caplog) == []
+
+
+@directed
+async def test_a_node_that_has_left_accepts_no_connection_while_its_process_ends(mesh, monkeypatch):
+    desk, planner, _, handlers = await stop_unnoticed(mesh)
+    delay_member_events(desk, 0.4, monkeypatch)
+    await asyncio.gather(*(desk.call(planner.request, WORK, b"%d" % number) for number in range(2)))
+    assert sorted(handlers[1].got) == [0, 1]
+
+
+@directed
+async def test_a_sender_that_ends_at_once_delivers_to_the_worker_that_stays(mesh):
+    desk, planner, _, handlers = await stop_unnoticed(mesh)
+    await asyncio.gather(*(desk.call(planner.send, WORK, b"%d" % number) for number in range(6)))
+    await stop(desk)
+    assert sorted(handlers[1].got) == list(range(6))
+
+
+@pytest.mark.parametrize("away_s", [0.1, 0.3, 2])
+@pytest.mark.parametrize("worker_count", [1, 2])
+@directed
+async def test_the_next_process_gets_only_the_unsent_requests_that_wait_for_ready(mesh, worker_count, away_s):
+    desk, planner, workers, handlers = await stop_unnoticed(mesh, worker_count)
+    sends = [desk.call(planner.send, WORK, b"%d" % number) for number in range(2)]
+    plain = desk.call(planner.request, ROBOT, b"2")
+    waiting = desk.call(planner.request, ROBOT, b"3", wait_for_ready=True)
+    await asyncio.sleep(away_s)
+    await workers[0].start()
+    await workers[0].agent(ROBOT, [WORK.name], handlers[0])
+    await asyncio.gather(*sends, waiting)
+    with pytest.raises(zmesh.UnknownAgent, match="left before the request was sent"):
+        await plain
+    await asyncio.sleep(2)
+    assert handlers[0].got == [3]
+    assert sorted(number for handler in handlers[1:] for number in handler.got) == [0, 1] * (worker_count - 1)
+
+
+@pytest.mark.parametrize("does_successor_ask", [False, True])
+@directed
+async def test_what_went_to_another_worker_does_not_reach_a_quick_successor_too(mesh, does_successor_ask, monkeypatch):
+    desk, planner, workers, handlers = await stop_unnoticed(mesh)
+    await desk.agent(1, handler=Handler())
+    sends = [desk.call(planner.send, WORK, b"%d" % number) for number in range(2)]
+    await mesh.until(lambda: desk.network.registry.agent(ROBOT) is None, 1)
+    # The planner's node learns of the new process only after it could have connected to it.
+    delay_member_events(desk, 0.4, monkeypatch)
+    await workers[0].start()
+    successor = await workers[0].agent(ROBOT, [WORK.name], handlers[0])
+    if does_successor_ask:
+        await workers[0].call(successor.request, 1, b"9")
+    await asyncio.gather(*sends, asyncio.sleep(2))
+    assert handlers[0].got == []
+    assert sorted(handlers[1].got) == [0, 1]
+
+
+@directed
+async def test_no_message_is_repeated_if_a_successor_is_heard_before_the_departure(mesh, monkeypatch):
+    desk, planner, workers, handlers = await stop_unnoticed(mesh)
+    member_events = node_of(desk.network).member_events
+    notices = []
+
+    async def send_and_learn_of_restart(_message):
+        for number in range(2):
+            await planner.send(WORK, b"%d" % number)
+        monkeypatch.undo()
+        for notice in notices:
+            member_events.notify(notice)
+
+    monkeypatch.setattr(member_events, "notify", notices.append)
+    await desk.agent(1, handler=send_and_learn_of_restart)
+    await workers[0].start()
+    successor = await workers[0].agent(ROBOT, [WORK.name], handlers[0])
+    await workers[0].call(successor.send, 1, b"")
+    await asyncio.sleep(2)
+    assert sorted(handlers[0].got + handlers[1].got) == [0, 1]
+
+
+@directed
+async def test_an_unsent_message_with_a_routing_key_does_not_follow_later_ones(mesh):
+    desk, planner, _, handlers = await stop_unnoticed(mesh)
+    for number in range(20):
+        await desk.call(planner.send, Capability(WORK.name, zmesh.Choice.RENDEZVOUS, key=str(number)), b"%d" % number)
+    await asyncio.sleep(2)
+    assert 0 < len(handlers[1].got) < 20
+
+
+@directed
+async def test_a_reassigned_message_does_not_wait_for_the_next_process_of_its_new_agent(mesh):
+    desk, planner, workers, handlers = await stop_unnoticed(mesh)
+    # The second worker's link has no room, so the messages of the first must wait.
+    with mesh.rules(Rule(("desk",), ("worker1",), bytes_per_s=10_000)):
+        for number in range(4):
+            await desk.call(planner.send, WORK, b"%d" % number)
+        filling = desk.call(planner.send, ROBOT + 1, b"%3000000d" % 9)
+        await asyncio.sleep(1)
+        await stop(workers[1])
+    await asyncio.sleep(2)
+    await workers[1].start()
+    await workers[1].agent(ROBOT + 1, [WORK.name], successor := Handler())
+    await asyncio.gather(filling, asyncio.sleep(2), return_exceptions=True)
+    assert len(handlers[1].got) < 4
+    assert successor.got == []
+
+
+@directed
+async def test_a_stream_resumes_although_the_next_worker_has_left_unnoticed(mesh):
+    desk = await mesh.node("desk", idle_link_s=1)
+    first, second, third = [await mesh.node(f"worker{index}", voter=False, idle_link_s=1) for index in range(3)]
+
+    @zmesh.resumable
+    async def count(message):
+        for number in range(message.offset, 8):
+            yield b"%d" % number
+            await asyncio.sleep(1)
+
+    await first.agent(ROBOT, [WORK.name], count)
+    await asyncio.sleep(1)
+    planner = await desk.agent()
+    reading = desk.call(read_stream, planner, WORK, b"", resume=True)
+    await asyncio.sleep(0.5)
+    await second.agent(ROBOT + 1, [WORK.name], count)
+    await asyncio.sleep(4)
+    # The stream's request to the second worker finds no connection.
+    with mesh.rules(Rule(("desk",), ("worker1",), cut=True)):
+        await stop(first)
+        await asyncio.sleep(0.6)
+        await stop(second)
+    await asyncio.sleep(1)
+    await third.agent(ROBOT + 2, [WORK.name], count)
+    assert await reading == [b"%d" % number for number in range(8)]
+
+
+@directed
+async def test_a_request_that_a_leaving_worker_may_have_begun_goes_to_no_other(mesh):
+    desk = await mesh.node("desk")
+    workers = [await mesh.node("worker0", voter=False), await mesh.node("worker1", voter=False)]
+    handlers = [Handler(60), Handler()]
+    await workers[0].agent(ROBOT, [WORK.name], handlers[0])
+    request = desk.call((await desk.agent()).request, WORK, b"1", wait_for_ready=True)
+    await mesh.until(lambda: handlers[0].begun, 5)
+    await workers[1].agent(ROBOT + 1, [WORK.name], handlers[1])
+    await stop(workers[0])
+    with pytest.raises(zmesh.PeerLost):
+        await request
+    assert handlers[1].begun == []
+
+
 @directed
 async def test_a_plain_send_to_a_leaving_node_never_reaches_its_next_process(mesh):
     desk = await mesh.node("desk")
@@ -347,9 +531,7 @@ async def test_the_end_of_a_process_does_not_end_the_session_of_its_successor(me
     await stop(script)
     await asyncio.sleep(away_s)
     # The server learns of the new process only after that has sent its request.
-    node = node_of(server.network)
-    notify_later = partial(node.plane.runtime.loop.call_later, 0.8, node.member_events.notify)
-    monkeypatch.setattr(node.member_events, "notify", notify_later)
+    delay_member_events(server, 0.8, monkeypatch)
     await script.start()
     await script.call((await script.agent()).request, ROBOT, b"2", wait_for_ready=True)
     assert handler.got == [1, 2]

@@ -2,7 +2,7 @@
 
 A session ends with the peer's process, but an agent with a fixed id outlives it. The old process cannot have seen a
 message that was never transmitted, so such a message is safe to send to the agent's next process. If it was sent to a
-capability, that process must match the address.
+capability, that process must match the address. If the peer has left the mesh, another agent can take such a message.
 """
 
 from __future__ import annotations
@@ -26,11 +26,19 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.losses import without_interleaving
 from zmesh.messaging.outbox import Label, Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, ReceivedFrame, RecordGroup, decode_frame, record_count, trace_of
+from zmesh.messaging.protocol.frames import (
+    SEALED,
+    Kind,
+    ReceivedFrame,
+    RecordGroup,
+    decode_frame,
+    record_count,
+    trace_of,
+)
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import UnacknowledgedFrame
 from zmesh.messaging.routes.addresses import AddressMatcher, AgentInstance
-from zmesh.messaging.routes.router import has_room
+from zmesh.messaging.routes.router import KEYED, Router, has_room
 from zmesh.registry.registry import Registry
 
 # While messages are held, their deadlines are checked at this interval.
@@ -60,6 +68,7 @@ class HeldBatch:
         self.expires_at = queued_at + route.ttl_ms / 1000 if route.ttl_ms else inf
         self.labels: list[Label] = []  # The list is empty unless the user has chosen ids and timestamps.
         self.chosen: AgentInstance | None = None  # The messages were first meant for this agent.
+        self.is_reassigned = False  # That agent has left, and the route leads to another with the same capability.
         self.forwarded: list[Receipt] = []
         self.cause = ""
         self._detail = ""
@@ -155,6 +164,7 @@ class HeldMessages:
         self,
         plane: DataPlane,
         registry: Registry,
+        router: Router,
         matcher: AddressMatcher,
         resume_window_s: float,
         outbox_to: Callable[[int], Outbox],
@@ -163,7 +173,9 @@ class HeldMessages:
         """``append`` waits for room, and returns the record's number. Its last argument is when the message expires."""
         self._runtime = plane.runtime
         self._links = plane.links
+        self._requests = plane.requests
         self._registry = registry
+        self._router = router
         self._matcher = matcher
         self._outbox_to = outbox_to
         self._append = append
@@ -194,7 +206,7 @@ class HeldMessages:
         for batch in reversed(list(_unsent_batches(link, fixed_ids))):
             if numbers is not None and batch.first not in numbers:
                 continue
-            link.moved.update(dict.fromkeys(range(batch.first, batch.first + len(batch.payloads)), batch))
+            _mark_moved(link, batch)
             agent = self._registry.agents_of(link.node_id)[batch.route.to_agent]
             batch.chosen = AgentInstance(link.node_id, self._registry.incarnation_of(link.node_id), agent.since_ms)
             queue = self.queues.setdefault(batch.route.to_agent, HeldQueue())
@@ -204,14 +216,42 @@ class HeldMessages:
         self._check_later()
 
     def before_leave(self, node_id: str) -> None:
-        """``take`` the messages with ``wait_for_ready`` from a node that has left. The others could become stale.
+        """Take the unsent messages and requests from the link to a node that has left.
 
         A leave notice reaches only connected peers. Any other sender learns of the departure after it has happened.
+        Only messages with ``wait_for_ready`` wait for the next process, because the others could become stale.
         """
         link = self._links.get(node_id)
-        if link is not None and link.waiting_for_ready:
+        if link is None:
+            return
+        link.flush()
+        if link.waiting_for_ready:
             self.take(link, link.waiting_for_ready)
             link.waiting_for_ready.clear()
+        for batch in _unsent_batches(link, self._registry.agents_of(node_id)):
+            self._reassign(link, batch)
+        has_failed_requests = self._requests.fail_unsent(link)
+        if link.moved or has_failed_requests or link.has_waiting_senders:
+            link.abandon()
+
+    def _reassign(self, link: Link, batch: HeldBatch) -> None:
+        """Queue messages to a capability for an agent on another node, if there is one."""
+        route = batch.route
+        capability = route.capability
+        # Messages with a routing key could arrive behind later ones. Only the chosen node can read a sealed message.
+        if capability is None or capability.choice in KEYED or route.message_type >= SEALED:
+            return
+        try:
+            candidates = self._router.candidates(capability.name, capability.node)
+            departed = [candidate for candidate in candidates if candidate.node_id == link.node_id]
+            other = self._router.choose_by_id(capability, route.from_agent, departed)
+        except NetworkError:
+            return
+        route.to_agent = other.agent_id
+        batch.is_reassigned = True
+        _mark_moved(link, batch)
+        self.queues.setdefault(other.agent_id, HeldQueue()).batches.append(batch)
+        self._check_later()
 
     def before_record(self, record: NodeRecord) -> None:
         """If a record shows that its node has restarted, ``take`` the messages before the registry lists it."""
@@ -374,7 +414,8 @@ class HeldMessages:
         self._check_later()
 
     def _is_overdue(self, batch: HeldBatch) -> bool:
-        return self._runtime.clock() >= batch.queued_at + self.resume_window_s
+        """A reassigned message never waits for its new agent to restart."""
+        return batch.is_reassigned or self._runtime.clock() >= batch.queued_at + self.resume_window_s
 
     def _drop_overdue(self, agent_id: int, queue: HeldQueue) -> None:
         for batch in queue.batches:
@@ -383,6 +424,8 @@ class HeldMessages:
             elif self._is_overdue(batch):
                 agent = _describe_agent(agent_id, batch.route.capability)
                 reason = f"{agent} was not registered again within {self.resume_window_s:g} s after a restart"
+                if batch.is_reassigned:
+                    reason = f"{agent} was lost before it had room for the message"
                 self._fail(batch, LossCause.PEER_LOST, reason)
         queue.batches = deque(batch for batch in queue.batches if batch.payloads)
 
@@ -430,8 +473,12 @@ def _describe_agent(agent_id: int, capability: Capability | None) -> str:
     return f"agent {agent_id} with the capability {capability.name!r}{where}"
 
 
+def _mark_moved(link: Link, batch: HeldBatch) -> None:
+    link.moved.update(dict.fromkeys(range(batch.first, batch.first + len(batch.payloads)), batch))
+
+
 def _unsent_batches(link: Link, agent_ids: Container[int]) -> Iterator[HeldBatch]:
-    """Yield the link's messages for these agents that were never transmitted."""
+    """Yield the link's messages for these agents that were never transmitted, and have not been moved."""
     capabilities = {0: None} | (link.capabilities or {})
     changes = list(capabilities)
     for frame in link.sending.held:
@@ -450,6 +497,8 @@ def _unsent_batches(link: Link, agent_ids: Container[int]) -> Iterator[HeldBatch
             within = changes[bisect_right(changes, first) : bisect_right(changes, first + count - 1)]
             bounds = range(count + 1) if parents else [0, *(number - first for number in within), count]
             for start, end in pairwise(bounds):
+                if first + start in link.moved:
+                    continue
                 trace = {"traceparent": parents[start]} if parents else trace_of(group)
                 route = Route(link, Kind.MESSAGE, *header, trace, group.encoding)
                 route.capability = capabilities[changes[bisect_right(changes, first + start) - 1]]

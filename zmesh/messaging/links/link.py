@@ -1040,6 +1040,11 @@ class Link(FrameOutbox):
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
+    def abandon(self) -> None:
+        """Transmit nothing more, because the unsent records have gone elsewhere. Acknowledgements can still arrive."""
+        self.is_abandoned = True
+        self.connection.set_address(None)
+
     def leave(self, error: NetworkError) -> None:
         """End the session from this side, after a last acknowledgement to the peer."""
         if self.closed is None and self.transport.is_connected:

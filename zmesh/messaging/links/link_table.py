@@ -215,6 +215,8 @@ class LinkTable:
             self._addresses[node_id] = address
             self._finder.forget(node_id)
         if node_id in self.by_node:
+            if self.by_node[node_id].is_abandoned:
+                self.close(node_id, f"node {node_id} has restarted")
             self.link_to_incarnation(node_id, incarnation).set_address(self._addresses.get(node_id))
 
     def peer_returned(self, node_id: str) -> None:
@@ -311,7 +313,7 @@ class LinkTable:
 
         # The peer has begun a new session. If it has also restarted, it needs a new session from this node too.
         has_restarted = session_match is SessionMatch.NEW_PROCESS and not _has_yet_to_hear(link, frame)
-        if has_restarted or self.dead.get(node_id):
+        if has_restarted or self.dead.get(node_id) or link.is_abandoned:
             self._report_restart(link)
             link = self.replace(link)
         link.adopt(sender_session)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from contextlib import suppress
 from copy import copy
 from math import inf
 from types import TracebackType
@@ -301,11 +302,14 @@ class Stream:
 
     async def _choose_and_open(self) -> OpenRequest:
         check_destination(self._to)
-        if isinstance(self._to, Capability):
-            self._agent_id = await self._choose(self._to)
-        else:
+        if not isinstance(self._to, Capability):
             self._agent_id = self._to
-        return await self._open_at(self._agent_id, self._followed)
+            return await self._open_at(self._agent_id, self._followed)
+        while True:
+            self._agent_id = await self._choose(self._to)
+            # The agent may leave while the request waits for room.
+            with suppress(UnknownAgent):
+                return await self._open_at(self._agent_id, self._followed)
 
     async def _choose(self, to: Capability) -> int:
         """Choose an agent that has not been asked yet. Raises ``UnknownAgent`` if there is none."""
@@ -346,7 +350,8 @@ class Stream:
                 continue
             except UnknownAgent:  # There is no other agent.
                 break
-        if self._resume and isinstance(error, PeerLost):
+        is_successor_gone = self._items_received > 0 and isinstance(error, UnknownAgent)
+        if self._resume and (isinstance(error, PeerLost) or is_successor_gone):
             return await self._resume_when_possible()
         raise self._error_for_reader(error) from None
 

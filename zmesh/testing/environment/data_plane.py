@@ -102,6 +102,7 @@ class SimulatedTransport:
 
     def open(self, address: PeerAddress) -> None:
         self._stream = Stream(self.host, address_of(address.endpoint), self._opened)
+        self._stream.is_for_link = True
         self._stream.on_timeout = self._timed_out
 
     def close(self, linger_ms: int = 0) -> None:
@@ -146,9 +147,11 @@ class SimulatedInbound:
 
     def start(self) -> None:
         self.is_reading = True
+        self._host.is_listening = True
 
     def close(self) -> None:
         self.is_reading = False
+        self._host.is_listening = False
 
     def take(self, sender: str, frame: DataFrame) -> None:
         """Hand a frame to the data plane. If it violates the protocol, close the connection that it came over.
