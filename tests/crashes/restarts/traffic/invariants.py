@@ -25,7 +25,7 @@ REASSIGNED = (Kind.QUEUE, Kind.DURABLE_WORK, Kind.DURABLE_QUEUE)
 TRANSIT_S = 0.1
 # A message that was sent or handled this long before a cut may be unconfirmed. The slowest handler takes 0.2 s.
 UNCONFIRMED_S = 0.3
-# All members know of a start within this time.
+# All members know of a start or a departure within this time.
 NEWS_S = 1.0
 # Nodes reconnect within this time after a cut.
 RECONNECT_S = 2.0
@@ -150,8 +150,9 @@ def _may_be_lost(history: History, message: Message, receivers: Sequence[Process
         return True
     if beyond and sender.stop is not Stop.END and _is_cut(history, sender.stopped_at):
         return True
-    running = [each for each in receivers if each.ready_at < message.accepted_at < each.ended_at + TRANSIT_S]
-    near = [each for each in running if each not in beyond]
+    # While a member is unreachable, a departure stays unknown until the next view.
+    listed = [each for each in receivers if each.ready_at < message.accepted_at < each.ended_at + NEWS_S + TRANSIT_S]
+    near = [each for each in listed if each not in beyond]
     return message.kind is Kind.WORK and bool(near) and all(_is_cut(history, each.stopped_at) for each in near)
 
 
