@@ -301,9 +301,6 @@ def _api_entry(
     counterpart = _counterpart(entry, entries)
     signature = _signature(entry.name, target, LINE_LENGTH)
     summary = _summary(target)
-    if counterpart and "\n" in signature and signature == _signature(entry.name, counterpart.target, LINE_LENGTH):
-        signature = f"class {entry.name}(...)"
-        summary += f" It takes the arguments of {counterpart.link_from(page)}."
     source = Path(str(target.filepath)).resolve()
     link = f"[{source.relative_to(ROOT.resolve())}]({os.path.relpath(source, page.parent.resolve())})"
     lines = [f"<!-- ::: {directive['path']}{directive['options']} -->", "", f"### `{entry.name}`", ""]
