@@ -390,6 +390,7 @@ async def test_stopped_senders_take_turns_although_some_receivers_are_stalled(me
     unreachable = await start(mesh, SimulatedMachine(mesh, "lamp"))
     unreachable.host.disk.conditions.capacity_bytes = 0
     await unreachable.agent(8)
+    await mesh.until(lambda: receiver.network.registry.agent(8) is not None, 10)
     await asyncio.sleep(1)
     assert len(desk.revived_by) == min(stalled, MAX_RUNS)
     received = []
