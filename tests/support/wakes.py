@@ -10,6 +10,7 @@ import pytest
 
 from zmesh.base.process.timers import TIMER_STEP_S, TimerCheck, TimerGroup, Timers
 from zmesh.messaging import runtime
+from zmesh.state.strong.availability import GONE_S
 from zmesh.testing.loop import VirtualLoop
 
 # This check sets its event whenever it is called.
@@ -38,11 +39,15 @@ class WatchedCheck:
         self.due = self.check(now)
         return self.due
 
-    def is_polled_retry_due(self, now: float) -> bool:
-        """Whether a request to create the store became due since the last call. That needs no event, and is polled."""
+    def is_polled_work_due(self, now: float) -> bool:
+        """Whether time alone has made work due since the last call. Such work needs no event, and is polled."""
         if self.name != "StrongService.handle_timeout":
             return False
-        return self.not_before < self.check.__self__.founder.next_request_at <= now < self.due < inf
+        service = self.check.__self__
+        # The store is requested again, or a member has been gone for so long that requests stop waiting for it.
+        times = [service.founder.next_request_at]
+        times += [up_at + GONE_S for up_at in service.quorum_monitor.seen.last_up_at.values()]
+        return any(self.not_before < at <= now < self.due < inf for at in times)
 
 
 class VerifiedTimers(Timers):
@@ -80,7 +85,7 @@ class VerifiedTimers(Timers):
     def verify(self, each: WatchedCheck, now: float) -> None:
         """Work shows in that it sends, which wakes the timers, or that it schedules a callback or resumes a task."""
         woken = self.woken
-        may_have_work = each.is_polled_retry_due(now)
+        may_have_work = each.is_polled_work_due(now)
         scheduled = []
         call_soon = self.loop.call_soon
         self.loop.call_soon = lambda *given, **options: scheduled.append(given) or call_soon(*given, **options)

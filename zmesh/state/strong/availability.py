@@ -139,7 +139,7 @@ class QuorumMonitor:
         self._are_voters_confirmed = False
         self._saved = _SavedVoters(memory, tasks)
 
-        self._seen = _SeenMembers()
+        self.seen = _SeenMembers()
         # The members or the voters last changed at this time.
         self._changed_at = self._started_at
         self._has_seen_leader = False
@@ -185,14 +185,14 @@ class QuorumMonitor:
         placement = self._placement.current
         records = placement.member_records()
         members = [record.node_id for record in records]
-        previous_members = self._seen.up
+        previous_members = self.seen.up
         previous_voters = self.voters
-        self._seen.record(now, members)
+        self.seen.record(now, members)
         self._update_voters(records, status, member)
         if members != previous_members or self.voters != previous_voters:
             self._changed_at = now
         voters = self.voters_or_members
-        if self._seen.last_up_at and not self._saved.matches(voters):
+        if self.seen.last_up_at and not self._saved.matches(voters):
             self._saved.save_unless_busy(voters)
         self._remember_hosts(voters, placement.hosts)
 
@@ -299,7 +299,7 @@ class QuorumMonitor:
             # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
             # each election, and that load might cause the next election.
             return False
-        has_lost_member = not set(previous_members).issubset(self._seen.up)
+        has_lost_member = not set(previous_members).issubset(self.seen.up)
         if has_lost_member and not placement.has_announced_leader:
             # No leader announces the voters, so only a check can show whether that member was needed.
             return True
@@ -332,12 +332,12 @@ class QuorumMonitor:
     @property
     def voters_or_members(self) -> Sequence[str]:
         """The voters or, if nobody has named them, the members. Empty if this node has never heard of a store."""
-        return self.voters or tuple(self._seen.last_up_at)
+        return self.voters or tuple(self.seen.last_up_at)
 
     @property
     def is_to_be_created(self) -> bool:
         """Whether this node knows of no store, and a node is up that may create it."""
-        if self.voters or self._seen.last_up_at:
+        if self.voters or self.seen.last_up_at:
             return False
         parts = [record.strong for record in self._registry.records_up()]
         return StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
@@ -402,7 +402,7 @@ class QuorumMonitor:
             needed = len(self.voters) // 2 + 1
         else:
             # Nobody has named the voters. Any member might be the only one, so all members must be gone.
-            names = list(self._seen.last_up_at)
+            names = list(self.seen.last_up_at)
             needed = 1
 
         uses_unconfirmed_list = not voters and self.voters and not self._are_voters_confirmed
@@ -431,10 +431,10 @@ class QuorumMonitor:
             return not self.missing()
 
         # The voters are unknown, so estimate from the members that this node has seen.
-        member_count = len(self._seen.last_up_at)
+        member_count = len(self.seen.last_up_at)
         if not member_count:
             return None
-        up_count = sum(map(self._is_up_starting_or_just_gone, self._seen.last_up_at))
+        up_count = sum(map(self._is_up_starting_or_just_gone, self.seen.last_up_at))
         if member_count == 2 and up_count == 1:
             return None  # Either of the two may be the only voter.
         # Some members may have replaced others, so not all of them count as voters.
@@ -456,8 +456,8 @@ class QuorumMonitor:
 
     def _is_up_starting_or_just_gone(self, node_id: str) -> bool:
         """Whether a member is up, is starting, or has been gone for at most ``GONE_S``."""
-        gone_for_s = self._clock() - self._seen.last_up_at.get(node_id, self._started_at)
-        return gone_for_s <= GONE_S or node_id in self._seen.up or self._is_up_or_starting(node_id)
+        gone_for_s = self._clock() - self.seen.last_up_at.get(node_id, self._started_at)
+        return gone_for_s <= GONE_S or node_id in self.seen.up or self._is_up_or_starting(node_id)
 
     def relay_setup_s(self) -> float:
         """How much longer this new node may need until its peers reach it through relays; 0 if it needs none."""
