@@ -157,19 +157,28 @@ async def test_connections_reset_in_mid_stream_lose_and_double_nothing(home: Pat
 
         pushing = asyncio.create_task(push())
         receiving, sending = (link_of(node, peer) for node, peer in ((a, "b"), (b, "a")))
-        for _ in range(10):
-            acked, doubled = sending.sending.acked, a.statistics().dropped_duplicate
-            await until(lambda: sending.sending.acked > acked, "acknowledgements pass")  # noqa: B023
+
+        def is_ack_missing() -> bool:
+            return receiving.inbound.state.expected > sending.sending.acked
+
+        def dropped_frames() -> int:
+            return a.statistics().dropped_duplicate + a.statistics().dropped_gap
+
+        async def break_connection() -> None:
+            await until(is_ack_missing, "a frame has arrived, and is not acknowledged")
             to_b.hold(DATA)
-            while a.statistics().dropped_duplicate == doubled:  # an ack may have been past the proxy already
-                await until(lambda: receiving.inbound.state.expected > sending.sending.acked, "something more has come")
-                expected = receiving.inbound.state.expected
-                await until(lambda: to_a.reset(DATA), "there is a connection to break")
-                await until(
-                    lambda: a.statistics().dropped_duplicate > doubled or receiving.inbound.state.expected > expected,  # noqa: B023
-                    "something comes on the next connection",
-                )
+            before = dropped_frames()
+            await until(lambda: to_a.reset(DATA), "there is a connection to break")
+            # Nothing is repeated if the acknowledgement was past the proxy. After a gap, the receiver must ask.
+            await until(lambda: dropped_frames() > before or not is_ack_missing(), "frames are sent again")
+            acked = sending.sending.acked
             to_b.release(DATA)
+            await until(lambda: sending.sending.acked > acked, "acknowledgements pass")
+
+        for _ in range(10):
+            doubled = a.statistics().dropped_duplicate
+            while a.statistics().dropped_duplicate == doubled:
+                await break_connection()
         done = True
         await pushing
         assert got == [(number, sizes[number % len(sizes)]) for number in range(sent)]
