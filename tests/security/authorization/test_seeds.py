@@ -18,6 +18,10 @@ def test_messages_keep_their_addresses_and_rights(first):
     assert main(["--seed", str(first), "--seeds", str(BLOCK)]) == 0
 
 
+def test_a_new_policy_refuses_the_waiting_messages_of_a_node_that_is_not_listed_yet():
+    assert main(["--seed", "3017"]) == 0
+
+
 def test_the_seeds_of_ci_cover_every_feature():
     plans = [draw_plan(seed) for seed in range(1, CI_END)]
     steps = [step for plan in plans for step in plan.steps]
