@@ -495,10 +495,12 @@ class AccessControl:
 
     def may_any_agent_send(self, node_id: str, to_agent: int | None, group: str | None) -> bool:
         """Whether the policy could allow a message of an agent that is not listed, whatever its capabilities."""
-        # A node that has just joined can send before the registry lists it.
-        certificate = self._directory.certificate_of(node_id) or self.standing.admitted_certificate_of(node_id)
+        certificate = self._directory.certificate_of(node_id)
+        if certificate is None:
+            # A node that has just joined can send before the registry lists it.
+            certificate = self.standing.admitted_certificate_of(node_id) or None
         is_current = self.enforced is not None and self._known_while_parsing is None
-        if not is_current or not certificate or node_id == self._own_node_id:
+        if not is_current or certificate is None or node_id == self._own_node_id:
             return True
         return self._evaluate_by_certificate(node_id, certificate, to_agent, group)
 
