@@ -79,7 +79,9 @@ __all__ = [
 
 
 # The failures that zmesh's own code must tell from others of the same class.
-Case = Literal["", "ambiguous_job", "cut_off", "no_description", "no_journal", "not_ready", "unknown_capability"]
+Case = Literal[
+    "", "ambiguous_job", "cut_off", "no_description", "no_journal", "not_ready", "unknown_capability", "unsent"
+]
 
 # Between nodes of all versions, a failure has only a class name and a message. The messages that a receiver interprets
 # are therefore part of the protocol, and must not be reworded. They are these four, and ``InvalidArguments.at``.

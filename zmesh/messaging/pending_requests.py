@@ -210,7 +210,7 @@ class OpenRequests:
     def fail_unsent(self, outbox: Outbox) -> bool:
         """Fail the requests that were never transmitted to a peer that has left. Returns whether there were any.
 
-        They get ``UnknownAgent``, as they would have a moment later. Their callers can then safely ask another agent.
+        They get a ``PeerLost`` for which ``is_receiver_missing`` holds, so their callers can safely ask another agent.
         """
         unsent = [number for number in outbox.requests if not outbox.is_sent(number)]
         for number in unsent:
@@ -222,8 +222,7 @@ class OpenRequests:
     async def wait_to_send(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
         """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
 
-        Raises ``RequestTimeout`` after ``timeout_s``, ``PeerLost`` if the peer is lost first, or ``UnknownAgent`` if it
-        has left the mesh.
+        Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost or leaves first.
         """
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
@@ -498,9 +497,10 @@ def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     return error
 
 
-def _left_before_request(route: Route) -> UnknownAgent:
+def _left_before_request(route: Route) -> PeerLost:
     node_id = route.outbox.origin.node_id
-    return UnknownAgent(f"agent {route.to_agent} was on node {node_id}, which left before the request was sent")
+    error = PeerLost(f"agent {route.to_agent} was on node {node_id}, which left before the request was sent")
+    return error.with_case("unsent")
 
 
 def _copy_of(error: NetworkError) -> NetworkError:
@@ -532,6 +532,11 @@ def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
     if is_expected:
         failure.details = failure_details(reply.payload)
     return failure
+
+
+def is_receiver_missing(error: BaseException) -> bool:
+    """Whether a request has failed for want of its receiver, so that no handler has started."""
+    return isinstance(error, UnknownAgent) or (isinstance(error, PeerLost) and error.case == "unsent")
 
 
 def is_callers_error(error: BaseException) -> bool:

@@ -267,6 +267,17 @@ async def test_what_was_never_sent_to_a_worker_that_has_left_goes_to_another(mes
     assert warnings(caplog) == []
 
 
+@pytest.mark.parametrize("size", [8, 3_000_000])
+@pytest.mark.parametrize("to", [ROBOT, WORK], ids=["id", "capability"])
+@pytest.mark.parametrize("way", ["request", "stream"])
+@directed
+async def test_an_unsent_request_that_no_other_worker_takes_raises_peer_lost(mesh, way, to, size):
+    desk, planner, _, _ = await stop_unnoticed(mesh, worker_count=1)
+    send = {"request": planner.request, "stream": partial(read_stream, planner)}[way]
+    with pytest.raises(zmesh.PeerLost, match="left before the request was sent"):
+        await desk.call(send, to, b"%*d" % (size, 1))
+
+
 @directed
 async def test_a_node_that_has_left_accepts_no_connection_while_its_process_ends(mesh, monkeypatch):
     desk, planner, _, handlers = await stop_unnoticed(mesh)
@@ -295,7 +306,7 @@ async def test_the_next_process_gets_only_the_unsent_requests_that_wait_for_read
     await workers[0].start()
     await workers[0].agent(ROBOT, [WORK.name], handlers[0])
     await asyncio.gather(*sends, waiting)
-    with pytest.raises(zmesh.UnknownAgent, match="left before the request was sent"):
+    with pytest.raises(zmesh.PeerLost, match="left before the request was sent"):
         await plain
     await asyncio.sleep(2)
     assert handlers[0].got == [3]

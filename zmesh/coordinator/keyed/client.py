@@ -37,11 +37,10 @@ from zmesh.errors import (
     NotJoined,
     PeerLost,
     RequestTimeout,
-    UnknownAgent,
     UsageError,
 )
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.pending_requests import DEADLINE, is_receiver_missing
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_seconds
 from zmesh.state.api.locks import checked_lock_name, checked_lock_ttl
@@ -260,10 +259,10 @@ class KeyedAgents:
             self._windows.used[key] = used + size
             try:
                 answer = await agent.request(target, request, timeout_s=timeout_s)
-            except UnknownAgent:
-                answer = None  # The host has just ended.
             except NetworkError as error:
-                raise self._reword_error(error, key, target, self._limit_timeout(began, timeout_s)) from None
+                if not is_receiver_missing(error):
+                    raise self._reword_error(error, key, target, self._limit_timeout(began, timeout_s)) from None
+                answer = None  # The host has just ended.
             finally:
                 # This inlines ``KeyWindows.release``, to save a call in the usual case.
                 used = self._windows.used.pop(key) - size
@@ -296,11 +295,9 @@ class KeyedAgents:
                 if target := slot.target:
                     try:
                         answer = await self._own_agent.request(target, request, timeout_s=left_s)
-                    except UnknownAgent:
-                        # The host has ended, or this node does not know it yet.
-                        pass
                     except NetworkError as error:
-                        if not (idempotent and _is_lost(error)):
+                        # A missing host has ended, or this node does not know it yet.
+                        if not (is_receiver_missing(error) or (idempotent and _is_lost(error))):
                             raise self._reword_error(error, key, target, timeout_s) from None
                     else:
                         if answer.payload[0] == SERVED_BYTE:

@@ -60,7 +60,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.denials import mark_denied
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.pending_requests import STORE_FULL_DETAILS
+from zmesh.messaging.pending_requests import STORE_FULL_DETAILS, is_receiver_missing
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.serialization.encoding import PACKED_MARK
@@ -240,15 +240,15 @@ class ActorHost:
                 items = self.agent.stream(owner, payload, ahead=FORWARDED_AHEAD, **options)
                 return await server.send_or_join(message, items)
             return (await self.agent.request(owner, payload, **options)).payload
-        except UnknownAgent:
-            raise _NotOwner from None
         except InvalidArguments as error:
             raise InvalidArguments(str(error)) from None
         except MinorityPartition as error:
             raise _for_caller(type(error), str(error)) from None
         except RequestTimeout:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time") from None
-        except PeerLost as error:
+        except (PeerLost, UnknownAgent) as error:
+            if is_receiver_missing(error):
+                raise _NotOwner from None
             raise self._maybe_applied(call, error) from None
         except HandlerFailed as error:
             raise self._relayed(call, error) from None

@@ -47,7 +47,7 @@ from zmesh.functions.remote import BaseRemote, PackLater, remote_for, retry_in_j
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.steps import Step
-from zmesh.messaging.pending_requests import DEADLINE, timed_out
+from zmesh.messaging.pending_requests import DEADLINE, is_receiver_missing, timed_out
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
 from zmesh.node_interface import SERVING
@@ -326,7 +326,7 @@ class LocalCalls:
             return None
         clock = self._reference.clock
         timeout_s = self._timeout_s(options)
-        if isinstance(error, UnknownAgent):
+        if is_receiver_missing(error):
             try:
                 may_retry = await self._functions.catalog.discover(to.name, timeout_s, clock() - began, to.node)
             except RequestTimeout as timeout:

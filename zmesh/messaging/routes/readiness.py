@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 from zmesh.base.model import UNRESPONSIVE, Capability
 from zmesh.errors import NetworkError, PeerLost, RequestTimeout, UnknownAgent
+from zmesh.messaging.pending_requests import is_receiver_missing
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_destination, remaining_ttl_ms
@@ -26,8 +27,8 @@ WAITS_FOR_READY: Final = ContextVar("zmesh_waits_for_ready", default=False)
 class Readiness:
     """Holds back one agent's calls, requests, streams and messages until the registry lists a receiver as ready.
 
-    The receiver may be gone again when the operation reaches it. That is reported as ``UnknownAgent``, which always
-    means that no handler has started, so the operation waits again. After ``PeerLost``, a handler may have run.
+    The receiver may be gone again when the operation reaches it. If no handler has started, the operation then waits
+    again. One whose handler may have run is repeated only if it is idempotent.
     """
 
     def __init__(
@@ -57,12 +58,13 @@ class Readiness:
         check_destination(to)
         clock = self._runtime.clock
         began = waiting_since = clock()
-        repeatable = (UnknownAgent, PeerLost) if is_idempotent else (UnknownAgent,)
         failure = ""
         while await self._wait(to, min(deadline, waiting_since + idle_s)):
             try:
                 return await attempt()
-            except repeatable as error:
+            except (PeerLost, UnknownAgent) as error:
+                if not (is_idempotent or is_receiver_missing(error)):
+                    raise
                 failure = str(error)
             if self._is_ready(to):
                 await asyncio.sleep(min(RETRY_S, deadline - clock()))

@@ -23,7 +23,7 @@ from zmesh.messaging.job_work import JOB_WORK, is_job_work
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
-from zmesh.messaging.pending_requests import FollowedRequest, is_callers_error, ttl_of
+from zmesh.messaging.pending_requests import FollowedRequest, is_callers_error, is_receiver_missing, ttl_of
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.progress import OnProgress
@@ -394,7 +394,7 @@ class Requester:
         if not self._initial_sync.is_synced:
             remaining_s -= await self.until_known(to, remaining_s)
         tried: list[Destination] = []
-        earlier_error: UnknownAgent | None = None
+        earlier_error: PeerLost | UnknownAgent | None = None
         while True:
             try:
                 # This inlines ``choose_by_id``, which saves each request three calls.
@@ -419,9 +419,9 @@ class Requester:
                 return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:
                 return await self._ask_chosen(data, settings, on_progress, chosen, remaining_s)
-            except UnknownAgent as error:
+            except (PeerLost, UnknownAgent) as error:
                 tried.append(chosen)
-                if len(tried) == MAX_ATTEMPTS:
+                if len(tried) == MAX_ATTEMPTS or not is_receiver_missing(error):
                     raise
                 earlier_error = error
                 remaining_s = deadline - clock()

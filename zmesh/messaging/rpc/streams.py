@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from contextlib import suppress
 from copy import copy
 from math import inf
 from types import TracebackType
@@ -25,7 +24,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
 from zmesh.messaging.mailboxes.handlers import NOT_RESUMABLE
 from zmesh.messaging.outbox import OpenRequest
-from zmesh.messaging.pending_requests import FollowedRequest
+from zmesh.messaging.pending_requests import FollowedRequest, is_receiver_missing
 from zmesh.messaging.protocol.frames import Kind, encode_credit
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
@@ -305,11 +304,20 @@ class Stream:
         if not isinstance(self._to, Capability):
             self._agent_id = self._to
             return await self._open_at(self._agent_id, self._followed)
+        departure: PeerLost | None = None
         while True:
-            self._agent_id = await self._choose(self._to)
-            # The agent may leave while the request waits for room.
-            with suppress(UnknownAgent):
+            try:
+                self._agent_id = await self._choose(self._to)
+            except UnknownAgent as error:
+                raise departure or error from None
+            try:
                 return await self._open_at(self._agent_id, self._followed)
+            except (PeerLost, UnknownAgent) as error:
+                # The agent may leave while the request waits for room.
+                if not is_receiver_missing(error):
+                    raise
+                if isinstance(error, PeerLost):
+                    departure = error
 
     async def _choose(self, to: Capability) -> int:
         """Choose an agent that has not been asked yet. Raises ``UnknownAgent`` if there is none."""
@@ -359,10 +367,7 @@ class Stream:
         """Whether another agent may be asked for the whole stream, after an attempt has ended with this error."""
         if not isinstance(self._to, Capability) or self._items_received:
             return False
-        if isinstance(error, UnknownAgent):
-            # The agent was closed before it got to the request, so no handler has run.
-            return True
-        return isinstance(error, PeerLost) and self._settings.idempotent
+        return is_receiver_missing(error) or (isinstance(error, PeerLost) and self._settings.idempotent)
 
     async def _resume_when_possible(self) -> OpenRequest:
         """Request the remaining items, and retry until an agent is available or the stream times out."""
@@ -386,7 +391,7 @@ class Stream:
                 f"{error.error_text}; {progress}"
             )
         if isinstance(error, PeerLost):
-            return PeerLost(f"{error}; {progress}")
+            return PeerLost(f"{error}; {progress}").with_case(error.case)
         if isinstance(error, RequestTimeout):
             return self._requests.timeout_error(self._agent_id, self._followed)
         return error
