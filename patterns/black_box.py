@@ -63,7 +63,7 @@ class _BlackBoxReader(NamedListener):
             configs[worker_socket(number)] = SocketConfig(zmq.PUSH, bind=[endpoint], defaults={zmq.SNDHWM: waiting})
         self._drive(self._machine, configs, context)
 
-    def dropped(self) -> dict[str, int]:
+    def dropped(self) -> dict[str, int]:  # type: ignore[override]  # this class has a count for each worker
         """How many messages were dropped for each worker, because it was absent or too slow."""
         return dict(self._machine.dropped)
 

@@ -7,6 +7,7 @@ for programs without an event loop, and ``AsyncDriver`` is for asyncio. The test
 Users hold a ``Handle``, which wraps a driver.
 
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
+    loss_reporter.py counts dropped messages, and warns of them
     settings.py      ``Pulse``, and the checks of users' arguments
     frames.py        the limits of a message, and how its frames are sent and received
     generics.py      type parameters that only type checkers see

@@ -33,6 +33,7 @@ from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
     DeliverItem,
@@ -72,17 +73,21 @@ class _IdleSockets:
         sockets: dict[str, PatternSocket],
         more_to_read: dict[str, None],
         run_machine: Callable[[], None] | None,
+        losses: LossReporter,
     ) -> None:
         self._lock = lock
         self._sockets = sockets
         self._more_to_read = more_to_read
         self._run_machine = None if run_machine is None else weakref.WeakMethod(run_machine)
+        self._losses = losses
 
     def drain(self) -> None:
         """Empty ZeroMQ's queues, unless another thread is using the sockets or waiting for messages.
 
         The messages go to the state machine if ``run_machine`` is set, and otherwise to the sockets' bounded backlogs.
         """
+        if self._losses.total:
+            self._losses.report(time.monotonic())
         has_lock = self._lock.try_acquire()
         if not has_lock:
             return
@@ -161,7 +166,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # These sockets may have more messages waiting, and are read before the next sleep.
         self._more_to_read: dict[str, None] = {}
         run_machine = self._run_between_calls if self._machine.is_two_way else None
-        self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read, run_machine)
+        self._idle_sockets = _IdleSockets(
+            self._socket_lock, self._sockets, self._more_to_read, run_machine, self.losses
+        )
 
     def _open(self) -> None:
         super()._open()

@@ -77,6 +77,8 @@ class Driver(ABC, Generic[Item]):
         if not isinstance(context, zmq.Context | None):
             raise UsageError(f"context={context!r} must be a zmq.Context")
         self._machine = machine
+        self.losses = machine.losses
+        self.losses.owner = owner
         self._configs = configs
         self._given_context = context
         self._owner = owner
@@ -314,6 +316,8 @@ class Driver(ABC, Generic[Item]):
         for pattern_socket in self._sockets.values():
             for progress in pattern_socket.sample():
                 self._machine.progress(now, progress)
+        if self.losses.total:
+            self.losses.report(now)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -407,6 +411,7 @@ class Driver(ABC, Generic[Item]):
             context.term()
             for pattern_socket in self._all_sockets.values():
                 pattern_socket.finish_lingering()
+        self.losses.flush()
 
     # -- forks ---------------------------------------------------------------------------------------------------------
 

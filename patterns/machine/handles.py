@@ -26,6 +26,10 @@ class Handle(ABC, Generic[Item]):
 
     _driver: Driver[Item]
 
+    def dropped(self) -> int:
+        """Return how many messages this object has dropped at a limit, or by closing. A warning tells why."""
+        return self._driver.losses.total
+
     @abstractmethod
     def _drive(self, machine: PatternMachine[Item], configs: SocketConfigs, context: Context | None) -> None:
         """Create the blocking or asyncio driver that runs the state machine. Constructors call this last."""

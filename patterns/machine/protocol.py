@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, Self, TypeVar
 
 from msgspec import Struct
 
 from zmesh.errors import InternalError, NetworkError, check
+from zmesh.patterns.machine.loss_reporter import LossReporter
 
 # A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
 Frames = Sequence[bytes]
@@ -98,6 +99,8 @@ class PatternMachine(Generic[Item]):
     A machine refers to its sockets by their names in ``SocketConfigs``. Effects are performed in order.
     """
 
+    # The machine and its driver add every message that a limit or a close drops.
+    losses: LossReporter
     # This counts invalid or unexpected messages. If a peer sends only such messages, the driver reports that the peer
     # uses the wrong protocol.
     refused = 0
@@ -114,6 +117,12 @@ class PatternMachine(Generic[Item]):
     applies_backpressure = False
     # The warning about messages that exceed ``backlog_bytes`` gives this advice.
     backlog_advice = "remove the limit with the socket option {zmq.RCVHWM: 0}"
+
+    def __new__(cls, *arguments: object, **keywords: object) -> Self:
+        """Create ``losses`` here, so that subclasses need not call a constructor of this class."""
+        machine = super().__new__(cls)
+        machine.losses = LossReporter()
+        return machine
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """Start the protocol. The driver calls this after it has opened the sockets."""

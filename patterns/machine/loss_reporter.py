@@ -1,0 +1,71 @@
+"""``LossReporter``: the one way in which the patterns report the messages that they drop."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+logger = logging.getLogger("zmesh.patterns")
+
+# Each kind of warning is logged at most this often, so that a peer cannot flood the log.
+LOG_AGAIN_S: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The losses of one kind."""
+
+    count: int = 0
+    reported: int = 0
+    report_at: float = -math.inf
+    details: dict[str, object] = field(default_factory=dict)
+
+
+class LossReporter:
+    """Counts the messages that one client, server or proxy has dropped, and warns of them.
+
+    Whatever drops a message calls ``add``, which does no I/O and reads no clock, so a state machine may call it. The
+    driver calls ``report`` periodically, and ``flush`` when it closes. Users read ``total`` through ``dropped()``.
+
+    A *warning* is a format string for ``logging``, and identifies a kind of loss. It says what was lost, why, and which
+    option prevents that::
+
+        TOO_MANY_TOPICS = "%(owner)s dropped %(count)d message(s), because it has too many topics: raise max_topics="
+
+    ``owner`` is the public class name. ``count`` is the number of losses since this warning was last logged, and
+    ``total`` is the number of all losses. ``add`` and ``report`` write different fields, so they need no common lock.
+    """
+
+    def __init__(self) -> None:
+        self.owner = "a pattern"
+        self.total = 0
+        self._tallies: dict[str, _Tally] = {}
+
+    def add(self, warning: str, count: int = 1, **details: object) -> None:
+        """Count lost messages. ``details`` has further values for ``warning``, of which the latest are logged."""
+        if not count:
+            return
+        tally = self._tallies.get(warning) or self._tallies.setdefault(warning, _Tally())
+        tally.details = details
+        tally.count += count
+        self.total += count
+
+    def report(self, now: float) -> None:
+        """Log each kind of loss that has happened again, unless it was logged within ``LOG_AGAIN_S``."""
+        for warning, tally in list(self._tallies.items()):
+            if tally.count > tally.reported and now >= tally.report_at:
+                tally.report_at = now + LOG_AGAIN_S
+                self._log(warning, tally)
+
+    def flush(self) -> None:
+        """Log all unreported losses, regardless of the rate limit."""
+        for warning, tally in list(self._tallies.items()):
+            if tally.count > tally.reported:
+                self._log(warning, tally)
+
+    def _log(self, warning: str, tally: _Tally) -> None:
+        count = tally.count - tally.reported
+        tally.reported += count
+        logger.warning(warning, {"owner": self.owner, "count": count, "total": self.total, **tally.details})
