@@ -4,7 +4,7 @@ Workers register under a service name, and the broker routes each request to a w
 supports protocol version 1 (rfc.zeromq.org/spec/7, 7/MDP) and version 2 (18/MDP), which adds streamed replies. It also
 answers service discovery requests (8/MMI).
 
-The worker and the broker reuse the state machines of ``paranoid_pirate.py``. Each public class has a *driver*, which
+The worker and the broker reuse the state machines of ``paranoid_pirate``. Each public class has a *driver*, which
 connects its state machine to the sockets.
 """
 

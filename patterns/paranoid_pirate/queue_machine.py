@@ -1,0 +1,452 @@
+"""The state machine of a queue, on which the Majordomo broker and the pipeline also build."""
+
+from __future__ import annotations
+
+import enum
+from abc import abstractmethod
+from collections import deque
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from zmesh.base.public import exported_from
+from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
+from zmesh.patterns.machine.protocol import (
+    Effect,
+    Frames,
+    PatternMachine,
+    Progress,
+    SendMessage,
+    StateTable,
+)
+from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, setting
+from zmesh.patterns.paranoid_pirate.messages import (
+    CLIENTS,
+    NOBODY,
+    WORKERS,
+    WorkerCodec,
+    WorkerCommand,
+    WorkerMessage,
+)
+
+
+@exported_from("zmesh.patterns")
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits at which a queue drops a request, or considers a worker lost."""
+
+    work_s: float = 30.0
+    """A worker that sends no part of its reply for this many seconds is considered hung."""
+    waiting_s: float = 30.0
+    """A request is dropped after waiting this many seconds for a worker. The client is expected to retry."""
+    waiting: int = 10_000
+    """The maximum number of queued requests."""
+    tries: int = 3
+    """A request is dropped after this many workers were lost while handling it."""
+
+    def __post_init__(self) -> None:
+        check_times(work_s=self.work_s, waiting_s=self.waiting_s)
+        check_counts(waiting=self.waiting, tries=self.tries)
+
+
+@exported_from("zmesh.patterns")
+class QueueStatistics(NamedTuple):
+    """How many workers and requests a queue has now, and what it has counted since its start."""
+
+    workers: int
+    """The number of workers that are registered now."""
+    waiting: int
+    """The number of requests that are waiting for a worker now."""
+    replies: int
+    """The total number of replies that were forwarded to clients."""
+    workers_lost: int
+    """The total number of workers that timed out, disconnected or violated the protocol."""
+    requests_dropped: int
+    """The total number of requests that exceeded one of the ``Limits``, or lost their worker after a partial reply."""
+    refused: int
+    """The total number of messages that violated the protocol."""
+
+
+class QueueMachine(PatternMachine[Any]):
+    """The base of the state machines of the Paranoid Pirate queue, the Majordomo broker and the pipeline."""
+
+    @abstractmethod
+    def statistics(self) -> QueueStatistics: ...
+
+
+class RegisteredWorkerState(enum.Enum):
+    """The state of a worker, as tracked by the queue."""
+
+    IDLE = "idle"
+    BUSY = "busy"
+    GONE = "gone"
+
+
+class RegisteredWorkerEvent(enum.Enum):
+    REQUEST = "request sent"
+    REPLY = "reply"
+    READY = "READY again"
+    LOST = "silent, hung or disconnected"
+
+
+REGISTERED_WORKER_STATES: Final = StateTable(
+    RegisteredWorkerState.IDLE,
+    [
+        (RegisteredWorkerState.IDLE, RegisteredWorkerEvent.REQUEST, RegisteredWorkerState.BUSY),
+        (RegisteredWorkerState.BUSY, RegisteredWorkerEvent.REPLY, RegisteredWorkerState.IDLE),
+        (RegisteredWorkerState.IDLE, RegisteredWorkerEvent.READY, RegisteredWorkerState.IDLE),
+        (RegisteredWorkerState.BUSY, RegisteredWorkerEvent.READY, RegisteredWorkerState.IDLE),
+        (RegisteredWorkerState.IDLE, RegisteredWorkerEvent.LOST, RegisteredWorkerState.GONE),
+        (RegisteredWorkerState.BUSY, RegisteredWorkerEvent.LOST, RegisteredWorkerState.GONE),
+    ],
+)
+
+
+class RegisteredWorker:
+    """The queue's record of a worker. It has a ``request`` exactly while it is BUSY.
+
+    The queue removes the worker at ``lost_at``. An idle worker has ``silence_s`` for its next heartbeat. A busy one has
+    ``work_s`` for the next part of its reply, and must meet both limits if it ``sends_heartbeats_at_work``.
+    """
+
+    __slots__ = (
+        "lost_at",
+        "reply_by",
+        "request",
+        "request_sent_at",
+        "routing_id",
+        "sends_heartbeats_at_work",
+        "service",
+        "state",
+    )
+
+    def __init__(self, routing_id: bytes, service: ServiceQueue) -> None:
+        self.routing_id = routing_id
+        self.service = service
+        self.state = REGISTERED_WORKER_STATES.first
+        self.request: QueuedRequest | None = None
+        self.request_sent_at = 0.0
+        self.lost_at = 0.0
+        # The next part of the reply must arrive by this time, even if the worker sends heartbeats.
+        self.reply_by = 0.0
+        # This becomes true once the worker has sent a heartbeat while handling a request. Many workers cannot do that,
+        # so until then, missing heartbeats during a request do not count as a failure.
+        self.sends_heartbeats_at_work = False
+
+
+class QueuedRequest:
+    """A client's request. ``address`` is the return envelope: the routing id and the frames before the delimiter."""
+
+    __slots__ = ("address", "body", "expires_at", "is_partly_answered", "tries")
+
+    def __init__(self, address: Frames, body: Frames, expires_at: float) -> None:
+        self.address = address
+        self.body = body
+        self.expires_at = expires_at
+        self.tries = 0
+        self.is_partly_answered = False
+
+
+class ServiceQueue:
+    """The workers and the waiting requests of one service. Paranoid Pirate has a single, unnamed service."""
+
+    __slots__ = ("idle", "name", "waiting", "workers")
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.waiting: deque[QueuedRequest] = deque()
+        self.idle: dict[bytes, RegisteredWorker] = {}  # The longest-idle worker comes first.
+        self.workers = 0
+
+    def next_worker(self) -> RegisteredWorker:
+        return self.idle.pop(next(iter(self.idle)))
+
+    def drop_expired(self, now: float) -> int:
+        """Drop the requests that have waited too long, and return their number."""
+        count = 0
+        while self.waiting and self.waiting[0].expires_at <= now:
+            self.waiting.popleft()
+            count += 1
+        return count
+
+
+class WorkerQueueMachine(QueueMachine):
+    """Dispatches requests to workers, and reassigns those of lost workers. Subclasses implement the client side.
+
+    Clients are never told that a request was dropped: they retry after a timeout. Dropped requests are counted.
+    """
+
+    def __init__(self, codec: WorkerCodec, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
+        self.refused = 0
+        self._codec = codec
+        self._pulse = setting("pulse", pulse, codec.pulse)
+        self._limits = setting("limits", limits, Limits())
+        self._services: dict[bytes, ServiceQueue] = {}
+        # The keys are the workers' routing ids.
+        self._workers: dict[bytes, RegisteredWorker] = {}
+        self._heartbeat_at: float | None = None
+        # ``QueueStatistics`` describes these counters, which cover all services.
+        self._waiting_count = 0
+        self._reply_count = 0
+        self._workers_lost = 0
+        self._requests_dropped = 0
+        self._heartbeat = codec.encode(WorkerMessage(WorkerCommand.HEARTBEAT))
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
+        """Send the client a worker's ``REPLY`` or ``PARTIAL``."""
+
+    def accepts_service(self, name: bytes) -> bool:
+        """Whether workers may offer a service of this name."""
+        return True
+
+    def give_up(self, request: QueuedRequest) -> list[Effect[None]]:
+        """Drop a request that cannot be retried, because it has used up its attempts or was partly answered."""
+        self._requests_dropped += 1
+        return []
+
+    def forget_waiting(self, service: bytes) -> None:
+        """Drop the requests that wait for a worker."""
+        waiting = self._service(service).waiting
+        self._waiting_count -= len(waiting)
+        waiting.clear()
+
+    def has_workers(self, service: bytes) -> bool:
+        return service in self._services and self._services[service].workers > 0
+
+    def statistics(self) -> QueueStatistics:
+        return QueueStatistics(
+            len(self._workers),
+            self._waiting_count,
+            self._reply_count,
+            self._workers_lost,
+            self._requests_dropped,
+            self.refused,
+        )
+
+    # -- dispatching requests ------------------------------------------------------------------------------------------
+
+    def add_request(self, now: float, service_name: bytes, address: Frames, body: Frames) -> list[Effect[None]]:
+        if self._waiting_count >= self._limits.waiting:
+            self._requests_dropped += 1
+            return []
+        service = self._service(service_name)
+        service.waiting.append(QueuedRequest(address, body, now + self._limits.waiting_s))
+        self._waiting_count += 1
+        return self._dispatch(now, service)
+
+    def _service(self, name: bytes) -> ServiceQueue:
+        service = self._services.get(name)
+        if service is None:
+            service = self._services[name] = ServiceQueue(name)
+        return service
+
+    def _dispatch(self, now: float, service: ServiceQueue) -> list[Effect[None]]:
+        """Give waiting requests to idle workers."""
+        effects: list[Effect[None]] = []
+        while service.waiting and service.idle:
+            request = service.waiting.popleft()
+            self._waiting_count -= 1
+            if request.expires_at > now:
+                effects.append(self._assign(now, service.next_worker(), request))
+            else:
+                self._requests_dropped += 1
+        return effects
+
+    def _assign(self, now: float, worker: RegisteredWorker, request: QueuedRequest) -> Effect[None]:
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REQUEST)
+        worker.request = request
+        worker.request_sent_at = now
+        worker.reply_by = now + self._limits.work_s
+        self._set_busy_deadline(now, worker)
+        request.tries += 1
+        message = WorkerMessage(WorkerCommand.REQUEST, request.address, request.body)
+        return SendMessage(WORKERS, [worker.routing_id, *self._codec.encode(message)])
+
+    def make_idle(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        worker.lost_at = now + self._pulse.silence_s
+        worker.service.idle[worker.routing_id] = worker
+        return self._dispatch(now, worker.service)
+
+    # -- messages from workers -----------------------------------------------------------------------------------------
+
+    def receive_from_worker(self, now: float, routing_id: bytes, frames: Frames) -> list[Effect[None]]:
+        message = self._codec.decode(frames)
+        worker = self._workers.get(routing_id)
+        if message is None:
+            self.refused += 1
+            return self._remove(now, worker) if worker is not None else []
+        if message.command is WorkerCommand.READY:
+            if worker is not None:
+                return self._register_again(now, worker)
+            service_name = bytes(message.body[0]) if message.body else b""
+            return self._register(now, routing_id, service_name)
+        if message.command is WorkerCommand.DISCONNECT:
+            return self._remove(now, worker) if worker is not None else []
+        if worker is None:
+            return self._reject_worker(routing_id)
+        return self.receive_from_registered(now, worker, message)
+
+    def _register(self, now: float, routing_id: bytes, service: bytes) -> list[Effect[None]]:
+        if not self.accepts_service(service):
+            return self._reject_worker(routing_id)
+        worker = self._workers[routing_id] = RegisteredWorker(routing_id, self._service(service))
+        worker.service.workers += 1
+        return self.make_idle(now, worker)
+
+    def _register_again(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        if self._codec.may_register_again:
+            return self._take_request_back(now, worker)
+        return self._expel(now, worker)
+
+    def receive_from_registered(
+        self, now: float, worker: RegisteredWorker, message: WorkerMessage
+    ) -> list[Effect[None]]:
+        if message.command is WorkerCommand.HEARTBEAT:
+            self._receive_heartbeat(now, worker)
+            return []
+        request = worker.request
+        if request is None:
+            return self._expel(now, worker)
+        if tuple(message.address) != tuple(request.address):
+            is_given_back = tuple(message.address) == NOBODY
+            return self._take_request_back(now, worker) if is_given_back else self._expel(now, worker)
+        if message.command is WorkerCommand.PARTIAL:
+            request.is_partly_answered = True
+            worker.reply_by = now + self._limits.work_s
+            self._set_busy_deadline(now, worker)
+            return [self.answer_client(worker.service, request, message)]
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REPLY)
+        worker.request = None
+        self._reply_count += 1
+        return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
+
+    def _take_request_back(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Handle a worker that is idle again without having answered, as after a failure of its handler."""
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
+        return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
+
+    def _receive_heartbeat(self, now: float, worker: RegisteredWorker) -> None:
+        if worker.state is RegisteredWorkerState.IDLE:
+            worker.lost_at = now + self._pulse.silence_s
+            return
+        # Record that this worker can send heartbeats while it is busy. Heartbeats that arrive soon after the request
+        # prove nothing: on a slow link, the worker may have sent them before it got the request.
+        if now >= worker.request_sent_at + self._pulse.silence_s:
+            worker.sends_heartbeats_at_work = True
+        self._set_busy_deadline(now, worker)
+
+    # -- heartbeats and deadlines --------------------------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect[None]]:
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        return []
+
+    def next_deadline(self) -> float | None:
+        return self._heartbeat_at
+
+    def handle_timeout(self, now: float) -> list[Effect[None]]:
+        """Send heartbeats to all workers, and drop silent workers and expired requests."""
+        if self._heartbeat_at is None or now < self._heartbeat_at:
+            return []
+        effects: list[Effect[None]] = []
+        for worker in list(self._workers.values()):
+            if worker.lost_at <= now:
+                effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
+            else:
+                effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
+        for service in list(self._services.values()):
+            expired = service.drop_expired(now)
+            self._requests_dropped += expired
+            self._waiting_count -= expired
+            if not service.workers and not service.waiting:
+                del self._services[service.name]
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        return effects
+
+    def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
+        """Tell the driver for which workers to call ``progress``: the busy ones, which map to True."""
+        if socket != WORKERS:
+            return None
+        return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """Extend a worker's deadline while its request or its reply is in transit."""
+        worker = self._workers.get(progress.peer)
+        if worker is None or worker.request is None:
+            return
+        if progress.sent_bytes:
+            worker.request_sent_at = now
+        worker.reply_by = now + self._limits.work_s
+        self._set_busy_deadline(now, worker)
+
+    def _set_busy_deadline(self, now: float, worker: RegisteredWorker) -> None:
+        """Set the deadline after which a busy worker is considered lost."""
+        if worker.sends_heartbeats_at_work:
+            worker.lost_at = min(now + self._pulse.silence_s, worker.reply_by)
+        else:
+            worker.lost_at = worker.reply_by
+
+    # -- lost workers --------------------------------------------------------------------------------------------------
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        """Remove a worker that has become unreachable. An unreachable client needs no cleanup."""
+        worker = self._workers.get(frames[0]) if socket == WORKERS else None
+        if worker is None:
+            return []
+        if worker.request is not None and frames[1:] != self._heartbeat:
+            # The request never reached the worker, so do not count this attempt.
+            worker.request.tries -= 1
+        return self._remove(now, worker)
+
+    def _remove(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.LOST)
+        self._workers_lost += 1
+        del self._workers[worker.routing_id]
+        worker.service.idle.pop(worker.routing_id, None)
+        worker.service.workers -= 1
+        return self._retry_request(now, worker)
+
+    def _retry_request(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Put this worker's request back at the front of the queue."""
+        request = worker.request
+        worker.request = None
+        if request is None:
+            return []
+        if request.tries >= self._limits.tries or request.is_partly_answered:
+            return self.give_up(request)
+        request.expires_at = now + self._limits.waiting_s
+        worker.service.waiting.appendleft(request)
+        self._waiting_count += 1
+        return self._dispatch(now, worker.service)
+
+    def _expel(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Remove and disconnect a registered worker that has violated the protocol."""
+        return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
+
+    def _reject_worker(self, routing_id: bytes) -> list[Effect[None]]:
+        """Count a protocol violation, and disconnect the worker."""
+        self.refused += 1
+        return self._send_disconnect(routing_id)
+
+    def _send_disconnect(self, routing_id: bytes) -> list[Effect[None]]:
+        """Send DISCONNECT to make the worker register again. Does nothing if the protocol lacks that command."""
+        frames = self._codec.encode(WorkerMessage(WorkerCommand.DISCONNECT))
+        return [SendMessage(WORKERS, [routing_id, *frames])] if frames else []
+
+
+class ParanoidPirateMachine(WorkerQueueMachine):
+    """The state machine of the Paranoid Pirate queue (6/PPP). Clients use the message format of a REQ socket."""
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        if socket != CLIENTS:
+            return self.receive_from_worker(now, frames[0], frames[1:])
+        if not has_req_envelope(frames):
+            self.refused += 1
+            return [*reject(CLIENTS, frames, "ParanoidPirateQueue", ClientProtocol.LAZY_PIRATE)]
+        end = frames.index(b"", 1)
+        return self.add_request(now, b"", frames[:end], frames[end + 1 :])
+
+    def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
+        return SendMessage(CLIENTS, [*request.address, b"", *message.body])
