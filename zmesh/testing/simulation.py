@@ -108,10 +108,12 @@ class CoroutineProcess(Process):
     simulation.
     """
 
+    _loop_class = VirtualLoop
+
     def __init__(self, host: Host, main: Main) -> None:
         """Internal. Only zmesh creates these objects."""
         super().__init__(host)
-        self.loop = VirtualLoop(lambda: host.now, self._failed)
+        self.loop = self._loop_class(lambda: host.now, self._failed)
         """Internal."""
         self._main = main
         self._failures: list[tuple[str, BaseException | None]] = []
