@@ -180,7 +180,7 @@ class IncidentKind(enum.StrEnum):
     LAGGING_AGENT = "lagging_agent"
     """An agent of this node is not consuming its group messages or broadcasts."""
     HANDLERS_STUCK = "handlers_stuck"
-    """Messages are waiting, because all of an agent's concurrent handlers hang."""
+    """Messages are waiting, because an agent's handlers hang, or it does not read."""
     TOO_MANY_GROUPS = "too_many_groups"
     """A limit on topics, patterns or subscriptions is reached, so further ones receive nothing."""
     RETAINED_LIMIT = "retained_limit"

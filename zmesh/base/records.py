@@ -414,6 +414,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 11
 
     @property
+    def supports_stall_reports(self) -> bool:
+        """Whether the node understands ``AskStall``."""
+        return self.protocol_revision >= 11
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

@@ -7,12 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from zmesh.errors import NetworkError
 from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control_codec import ControlMessage, LeaveAnswer, LeaveNotice
+from zmesh.messaging.protocol.control_codec import LeaveAnswer, LeaveNotice
 from zmesh.registry.registry import Registry
 
 # No event marks the end of the waits below. Polling is acceptable, because it happens only at a shutdown.
@@ -80,7 +79,7 @@ class LeaveNotices:
             return
         if self._table.is_present(node_id) and node.record.supports_leave_notices:
             self._is_answered[link] = False
-            _send_optional(link, LeaveNotice(self._runtime.incarnation))
+            link.send_optional_control(LeaveNotice(self._runtime.incarnation))
 
     def _receive_answer(self, outbox: Outbox, _answer: LeaveAnswer) -> None:
         if isinstance(outbox, Link) and outbox in self._is_answered:
@@ -131,14 +130,4 @@ async def _answer(link: Link) -> None:
         async with asyncio.timeout(MAX_ANSWER_DELAY_S):
             while link.has_waiting_senders:  # noqa: ASYNC110  # See POLL_S.
                 await asyncio.sleep(POLL_S)
-    _send_optional(link, LeaveAnswer())
-
-
-def _send_optional(link: Link, control: ControlMessage) -> None:
-    """Send a control message whose acknowledgement no shutdown waits for."""
-    with suppress(NetworkError):
-        first = link.next_record
-        link.append_control(control)
-        # The link may have put the causes of ``CAUSAL`` writes ahead of it.
-        for number in range(first, link.next_record):
-            link.mark_optional(number)
+    link.send_optional_control(LeaveAnswer())

@@ -23,6 +23,7 @@ Modules:
 - ``denials``: what the access policy forbids this node to serve is paused, reported, and resumed.
 - ``linger``: the wait of a leaving node for its last messages.
 - ``losses``: counts and logs the messages that were not delivered or not handled.
+- ``stalls``: reports a full mailbox that is not read while a sender waits for it.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.
 - ``tracing``: OpenTelemetry spans and trace propagation.
 

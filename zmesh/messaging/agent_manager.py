@@ -35,6 +35,7 @@ from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import MailboxSlots, SlotServer
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.sender import MessageSender
+from zmesh.messaging.stalls import StallReports
 from zmesh.messaging.validation import check_agent_id, check_mailbox, checked_capabilities, checked_concurrency
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import InitialSync
@@ -99,6 +100,7 @@ class AgentManager:
         appender = MessageAppender(plane, registry, cyclic_sender)
         self.queues = Queues(plane, registry, self.router, cycles, appender.append, rpc, resume_window_s)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
+        self._stalls = StallReports(plane, registry, self.groups)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)

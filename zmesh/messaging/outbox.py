@@ -755,6 +755,10 @@ class Outbox(SendQueue):
     def send_control(self, control: ControlMessage) -> None:
         """Send a control message to the node at the other end."""
 
+    def send_optional_control(self, control: ControlMessage) -> None:
+        """Send a control message whose acknowledgement no shutdown waits for."""
+        self.send_control(control)
+
     @property
     @abstractmethod
     def unacknowledged(self) -> int:

@@ -166,6 +166,7 @@ class Publisher:
         self.choices = SubscriberChoices(runtime, unicast)
         # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away, self.choices)
+        self.wait_warnings = self._throttles.wait_warnings
         positions = PositionRequests(runtime, links)
         self._shared_windows = SharedWindows(runtime, self.paths)
         self.kept = KeptFrames(runtime.window_bytes)
@@ -781,7 +782,7 @@ class Publisher:
         is_path_full = self.paths.full or self._shared_windows.waiting
         paths_due = self._shared_windows.tick(now) if is_path_full else inf
         absences_due = self.absent.tick(now) if self.kept.absences else inf
-        warnings_due = self._throttles.wait_warnings.tick(now)
+        warnings_due = self.wait_warnings.tick(now)
         return min(topics_due, history_due, throttles_due, incidents_due, paths_due, absences_due, warnings_due)
 
     def _record_transfer(self, now: float, node_id: str, name: bytes) -> None:

@@ -964,10 +964,10 @@ class PublishedTopic(SendQueue):
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
-    def limiting_nodes(self) -> list[str]:
+    def limiting_nodes(self, *, by_choice: bool) -> list[str]:
         """Return the nodes, which may include this one, whose subscribers leave no room for publishing.
 
-        Nodes on which a subscriber has asked for that, with ``Overflow.BLOCK``, are left out.
+        ``by_choice`` selects the nodes on which a subscriber has asked for that with ``Overflow.BLOCK``, or the others.
         """
         nodes = self._parts.throttles.limiting_nodes(self.origin.group)
         if self.is_waiting_for_peers:
@@ -976,8 +976,8 @@ class PublishedTopic(SendQueue):
             nodes += self._full_paths()
         if self._local_backlog_bytes >= self._runtime.window_bytes > self.undelivered_bytes:
             nodes.append(self._runtime.node_id)
-        by_choice = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
-        return [node_id for node_id in nodes if node_id not in by_choice]
+        blocking = self._parts.choices.nodes_with(WaitingChoice.BLOCK, self.origin.group, nodes)
+        return [node_id for node_id in nodes if (node_id in blocking) == by_choice]
 
     def needs_throttle(self, credit: ConsumerCredit, now: float) -> bool:
         return self.is_stalled_by(credit, now, BEHIND_S)

@@ -23,6 +23,7 @@ A link is an ``Outbox``. Senders check only its ``budget``, the bytes that they 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -40,7 +41,7 @@ from zmesh.messaging.links.reserve import UrgentReserve
 from zmesh.messaging.losses import messages_among, without_interleaving
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pacing import QueuePace, SendPacer
-from zmesh.messaging.protocol.control_codec import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome, ControlMessage
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
     FLAG_PROBE,
@@ -936,6 +937,14 @@ class Link(FrameOutbox):
     @property
     def unacknowledged(self) -> int:
         return self.next_record - self.sending.acked + self.answers.deferred
+
+    def send_optional_control(self, control: ControlMessage) -> None:
+        with suppress(NetworkError):
+            first = self.next_record
+            self.append_control(control)
+            # The link may have put the causes of ``CAUSAL`` writes ahead of it.
+            for number in range(first, self.next_record):
+                self.mark_optional(number)
 
     def mark_optional(self, number: int) -> None:
         """Let this node leave without an acknowledgement of the record that it has just appended."""

@@ -7,6 +7,8 @@ the mailbox is no longer full. The state machines of both sides are in ``protoco
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from zmesh.errors import NetworkError
@@ -25,6 +27,20 @@ class FullMailboxes:
     The state is kept per peer, in the ``full_mailboxes`` of the ``Outbox`` that collects the messages to that peer.
     """
 
+    def __init__(self) -> None:
+        # These outboxes have had a full mailbox since the last call of ``awaited``.
+        self._outboxes: dict[Outbox, None] = {}
+
+    def awaited(self) -> Iterator[tuple[Outbox, int]]:
+        """Yield the outbox and the agent of each full mailbox that a sender waits for."""
+        self._outboxes = {outbox: None for outbox in self._outboxes if outbox.full_mailboxes}
+        for outbox in self._outboxes:
+            for agent_id, full_mailbox in outbox.full_mailboxes.items():
+                # A sender that the mailbox has let pass may wait for the credit that the unread messages hold.
+                waiters = chain(full_mailbox.waiters, outbox.waiters)
+                if any(waiter.mailbox == agent_id and not waiter.is_over() for waiter in waiters):
+                    yield outbox, agent_id
+
     def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
         """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
         full_mailbox = outbox.full_mailboxes.get(control.agent)
@@ -37,6 +53,7 @@ class FullMailboxes:
             if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
                 return
             full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
+            self._outboxes[outbox] = None
             # Close the run of messages that share a header, so that those sent under the allowance start a new one.
             outbox.end_record_group()
         if control.priority > full_mailbox.level:

@@ -211,6 +211,11 @@ class FullMailbox(Generic[Waiter]):
         return self._release_senders()
 
     @property
+    def waiters(self) -> Iterator[Waiter]:
+        """The senders that are held back, including those that have given up."""
+        return iter(self._waiting)
+
+    @property
     def has_allowance(self) -> bool:
         return self._allowance > 0 and not self._waiting
 

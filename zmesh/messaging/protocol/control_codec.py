@@ -81,6 +81,23 @@ class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
     allowance: WireNumber | None
 
 
+# A sender waits for an agent, or for the subscribers of a group that have chosen ``Overflow.BLOCK``.
+StallTarget = WireAgentId | Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
+
+
+class AskStall(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=43):
+    """Tells a node of revision 11 that a sender waits for a full mailbox, and asks whether that is still read."""
+
+    target: StallTarget
+
+
+class StallReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=44):
+    """Answers ``AskStall``. ``reason`` describes the stall, or is empty if there is none."""
+
+    target: StallTarget
+    reason: _Detail
+
+
 class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     """Asks a node for the delivery status of a message."""
 
@@ -639,6 +656,8 @@ ControlMessage = (
     | OutcomeReport
     | RefusalReport
     | AllowanceUpdate
+    | AskStall
+    | StallReport
     | SlotRequest
     | SlotGrant
     | AskMessageReport

@@ -443,6 +443,12 @@ class SlowConsumers:
         slowest = max(awaited, key=lambda consumer: consumer.held_bytes, default=None)
         return "" if slowest is None else self.describe(slowest.agent_id)
 
+    def slowest_blocker(self, group: str) -> int | None:
+        """Return the agent with the largest backlog among those that have chosen ``Overflow.BLOCK`` for a group."""
+        blockers = [consumer for consumer in self.holding if consumer.blocks(group)]
+        slowest = max(blockers, key=lambda consumer: consumer.held_bytes, default=None)
+        return None if slowest is None else slowest.agent_id
+
     def is_behind(self, agent_id: int) -> bool:
         """Whether an agent is skipped, or has had a backlog from one publisher for at least ``BEHIND_S``."""
         consumer = self._consumers.get(agent_id)

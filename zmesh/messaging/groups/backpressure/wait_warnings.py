@@ -40,7 +40,7 @@ class WaitingTopic(Protocol):
     @property
     def waiting_senders(self) -> int: ...
 
-    def limiting_nodes(self) -> list[str]: ...
+    def limiting_nodes(self, *, by_choice: bool) -> list[str]: ...
 
 
 class _Waits(Struct):
@@ -81,10 +81,14 @@ class WaitWarnings:
         if self._topics and now >= self._sample_at:
             self._sample_at = now + SAMPLE_INTERVAL_S
             self._topics = {topic: None for topic in self._topics if topic.waiting_senders}
-            groups = {node_id: topic.origin.group for topic in self._topics for node_id in topic.limiting_nodes()}
-            for node_id, group in groups.items():
+            for node_id, group in dict(self.waits(by_choice=False)).items():
                 self._count_wait(node_id, group, now)
         return self._sample_at if self._topics else inf
+
+    def waits(self, *, by_choice: bool) -> list[tuple[str, str | None]]:
+        """Return the node and the group of each wait, either for subscribers with ``Overflow.BLOCK`` or for others."""
+        topics = [topic for topic in self._topics if topic.waiting_senders]
+        return [(node, topic.origin.group) for topic in topics for node in topic.limiting_nodes(by_choice=by_choice)]
 
     def _count_wait(self, node_id: str, group: str | None, now: float) -> None:
         waits = self._waits.get(node_id)
