@@ -15,6 +15,7 @@ import enum
 import struct
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Generic, NamedTuple
 
 import zmq
@@ -24,11 +25,13 @@ from zmesh.errors import ConfigurationError
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
+from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, requests_in_turn
+from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
+from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.protocol import (
-    DeliverItem,
     Effect,
     Frames,
     PatternMachine,
@@ -44,10 +47,14 @@ TIMEOUT_S: Final = 1.0
 # By default, a client makes this many attempts, so that it keeps retrying for longer than a failover takes.
 TRIES: Final = 10
 
-# The names of a server's sockets.
-CLIENTS: Final = "clients"
+# The names of a server's sockets, besides ``CLIENTS``.
 OWN_STATUS: Final = "own status"
 PEER_STATUS: Final = "peer status"
+
+STEPPED_DOWN: Final = (
+    "%(owner)s dropped %(count)d request(s), because the other server may have taken over. If a slow handler is the "
+    "cause, raise Pulse(silence_s=...)"
+)
 
 
 class BinaryStarRequest(NamedTuple):
@@ -70,6 +77,8 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
         is_primary: bool,
         pulse: Pulse | None = None,
         waiting: int = 1000,
+        fair_queuing: bool = False,
+        skip_disconnected: bool = False,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -85,6 +94,8 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
             is_primary: Whether this server becomes active first. Set it on exactly one of the two servers.
             pulse: The heartbeat interval and timeout.
             waiting: The maximum number of unanswered requests. Further requests are dropped.
+            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
+            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ options for the listening sockets.
@@ -93,13 +104,17 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
         """
         check_counts(waiting=waiting)
         now_ms = time.time_ns() // 10**6
-        self._machine = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, waiting=waiting)
+        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        self._machine = BinaryStarMachine(
+            is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, waiting=waiting, overload=overload
+        )
         self._codec = codec_of(codec, max_frame_bytes)
         configs = status_sockets(own, peer, options, peer_options)
         configs[CLIENTS] = SocketConfig(
             zmq.ROUTER,
             bind=[clients],
             puts_names_in_routing_ids=True,
+            reports_departures=skip_disconnected,
             options=options,
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
@@ -131,7 +146,9 @@ class BinaryStarServer(_BinaryStarServer[Value], PollableHandle[BinaryStarReques
             for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
-        for request in self._driver.items(for_s):
+        queue = self._machine.queue
+        requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
+        for request in requests:
             if not self._machine.may_serve(request):
                 self._machine.hold_or_drop(request)
                 continue
@@ -151,8 +168,10 @@ class AsyncBinaryStarServer(_BinaryStarServer[Value], AsyncHandle[BinaryStarRequ
         ``raise_errors`` to propagate the exception instead.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
+        queue = self._machine.queue
+        next_request = partial(next_in_turn, self._driver, queue) if queue.chooses_requests else self._driver.next
         while True:
-            request = await self._driver.next()
+            request = await next_request()
             if not self._machine.may_serve(request):
                 self._machine.hold_or_drop(request)
                 continue
@@ -331,6 +350,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         started_at_ms: int,
         pulse: Pulse | None = None,
         waiting: int = 1000,
+        overload: OverloadOptions | None = None,
         holds_data: bool = False,
     ) -> None:
         self._is_primary = is_primary
@@ -356,7 +376,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._is_claiming = False
         self._last_peer_claim = b""
 
-        self._work = _ClientWork(waiting)
+        self.queue = HandlerQueue(waiting, overload, self.losses, placeholder=BinaryStarRequest(0, (), ()))
+        self._work = _ClientWork(self.queue, self.losses)
         self.refused = 0  # Counts invalid messages.
 
     # -- inputs from the driver ----------------------------------------------------------------------------------------
@@ -425,13 +446,21 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         effects = self.recover_if_suspended(now)
         if self.may_serve(request):
             # The server is still active, so it was not suspended, and ``effects`` is empty.
-            return self._work.answer(request, body)
+            return self.queue.answer(request, body)
         self._work.hold_or_drop_reply(request, body)
         return effects
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
         """Drop the request, which the client will retry."""
-        self._work.unanswered -= 1
+        self.queue.abandon(item)
+        return []
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        self.queue.disconnected(routing_id)
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
+        if socket == CLIENTS:
+            self.queue.reply_unsent(frames[0])
         return []
 
     # -- agreeing with the peer on who is active -----------------------------------------------------------------------
@@ -614,42 +643,35 @@ class _HeldWork(NamedTuple):
 
 
 class _ClientWork:
-    """The requests that a server has admitted. Each counts as ``unanswered`` until it is answered or given up.
+    """Passes a server's requests to its ``HandlerQueue``, or holds them while its role is in doubt.
 
     ``held`` is set only between a suspension and the next state change. Meanwhile, no request reaches the handler, and
     no reply is sent.
     """
 
-    def __init__(self, max_unanswered: int) -> None:
-        self._max_unanswered = max_unanswered
-        self.unanswered = 0
+    def __init__(self, queue: HandlerQueue[BinaryStarRequest], losses: LossReporter) -> None:
+        self._queue = queue
+        self._losses = losses
         self.dropped = 0
         self.held: _HeldWork | None = None
 
     def admit(self, frames: Frames, token: int, *, is_active: bool) -> list[Effect[BinaryStarRequest]]:
         """Drop a new request, hold it, or deliver it to the handler."""
         is_accepting = is_active or self.held is not None
-        if not is_accepting or self.unanswered >= self._max_unanswered:
+        if not is_accepting or not self._queue.admit(frames[0]):
             self.dropped += 1
             return []
-        self.unanswered += 1
         # The return address begins with the routing id, and ends with an empty frame.
         body_start = frames.index(b"", 1) + 1
         request = BinaryStarRequest(token, frames[:body_start], frames[body_start:])
         if self.held is not None:
             self.held.requests.append(request)
             return []
-        return [DeliverItem(request)]
-
-    def answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
-        self.unanswered -= 1
-        if type(body) is ErrorReply and not accepts_errors(request.address):
-            return []
-        return [SendMessage(CLIENTS, [*request.address, *body])]
+        return self._queue.deliver(request)
 
     def begin_holding(self, highest_token: int, lowest_valid_token: int, *, was_peer_silent: bool) -> None:
         """Hold requests and replies from now on, if any client is waiting for an answer."""
-        if self.unanswered:
+        if self._queue.unanswered:
             self.held = _HeldWork(highest_token, lowest_valid_token, was_peer_silent, requests=[], replies=[])
 
     def hold_or_drop(self, request: BinaryStarRequest) -> None:
@@ -681,10 +703,10 @@ class _ClientWork:
             self.drop_held()
             return []
         self.held = None
-        replies = [effect for request, body in held.replies for effect in self.answer(request, body)]
+        replies = [effect for request, body in held.replies for effect in self._queue.answer(request, body)]
         # The held requests have not reached the handler yet, so they get the token of the new active period.
-        requests = [DeliverItem(request._replace(token=new_token)) for request in held.requests]
-        return [*replies, *requests]
+        requests = [request._replace(token=new_token) for request in held.requests]
+        return [*replies, *(effect for request in requests for effect in self._queue.deliver(request))]
 
     def drop_held(self) -> None:
         if self.held is not None:
@@ -692,5 +714,6 @@ class _ClientWork:
             self.held = None
 
     def _drop(self, count: int) -> None:
-        self.unanswered -= count
+        self._queue.discard(count)
+        self._losses.add(STEPPED_DOWN, count)
         self.dropped += count

@@ -15,9 +15,11 @@ import asyncio
 import enum
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, NamedTuple
+from functools import partial
+from typing import Any, Final, Generic
 
 import zmq
+from msgspec import Struct
 
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
@@ -25,13 +27,14 @@ from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
 from zmesh.patterns.lazy_pirate import outcome_of
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
+from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, requests_in_turn
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
+from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
-    DeliverItem,
     Effect,
     Frames,
     PatternMachine,
@@ -45,9 +48,6 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
-
-# This is the name of the socket on which a server talks to its clients.
-CLIENTS: Final = "clients"
 
 
 class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
@@ -124,7 +124,7 @@ class AsyncFreelanceClient(_FreelanceClient[Value], AsyncHandle[list[bytes]]):
         return self._codec.decode(await self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
-class FreelanceRequest(NamedTuple):
+class FreelanceRequest(Struct, frozen=True):
     """A request on the server. ``address`` has the routing id and the correlation id, which the reply echoes."""
 
     address: Frames
@@ -140,6 +140,8 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         *,
         public_endpoint: str = "",
         waiting: int = 1000,
+        fair_queuing: bool = False,
+        skip_disconnected: bool = False,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -151,6 +153,8 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
             endpoint: The address at which to listen.
             public_endpoint: The address that clients use, if it differs. Only clients with a ROUTER socket need it.
             waiting: The maximum number of unanswered requests. Further requests are dropped.
+            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
+            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
@@ -158,12 +162,13 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         """
         check_counts(waiting=waiting)
         endpoint, public_endpoint = endpoints_of([endpoint, public_endpoint])
-        self._machine = FreelanceServerMachine(waiting)
+        self._machine = FreelanceServerMachine(waiting, OverloadOptions(fair_queuing, skip_disconnected))
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
             puts_names_in_routing_ids=True,
+            reports_departures=skip_disconnected,
             options=options,
             # Clients that follow the specification address the server by this routing id.
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},
@@ -191,7 +196,9 @@ class FreelanceServer(_FreelanceServer[Value], PollableHandle[FreelanceRequest])
             for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
-        for request in self._driver.items(for_s):
+        queue = self._machine.queue
+        requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
+        for request in requests:
             with self._driver.handling(request, request.address[0]):
                 frames = handler.call(list(request.body))
             self._driver.act(self._machine.reply, request, frames)
@@ -209,10 +216,12 @@ class AsyncFreelanceServer(_FreelanceServer[Value], AsyncHandle[FreelanceRequest
         """
         check_counts(at_once=at_once)
         handler = RequestHandler(handle, self._codec, raise_errors)
+        queue = self._machine.queue
+        next_request = partial(next_in_turn, self._driver, queue) if queue.chooses_requests else self._driver.next
 
         async def serve_one_by_one() -> None:
             while True:
-                request = await self._driver.next()
+                request = await next_request()
                 with self._driver.handling(request, request.address[0]):
                     frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
@@ -604,11 +613,9 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     retries on another server.
     """
 
-    def __init__(self, waiting: int) -> None:
+    def __init__(self, waiting: int, overload: OverloadOptions | None = None) -> None:
         self.refused = 0
-        self.dropped = 0
-        self._max_unanswered = waiting
-        self._unanswered = 0
+        self.queue = HandlerQueue(waiting, overload, self.losses, placeholder=FreelanceRequest((), ()))
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[FreelanceRequest]]:
         if len(frames) == 2 and frames[1] == PING:
@@ -620,24 +627,28 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
         if protocol in _UNSUPPORTED:
             self.refused += 1
             return [*reject(CLIENTS, frames, "FreelanceServer", ClientProtocol.FREELANCE)]
-        if self._unanswered >= self._max_unanswered:
-            self.dropped += 1
+        if not self.queue.admit(frames[0]):
             return []
-        self._unanswered += 1
         # Lazy Pirate's envelope ends with an empty frame. From any other client, such a frame is part of the body.
         body_start = 2  # The envelope of Freelance has a routing id and a correlation id.
         if protocol is ClientProtocol.LAZY_PIRATE:
             body_start = frames.index(b"", 1) + 1
-        return [DeliverItem(FreelanceRequest(frames[:body_start], frames[body_start:]))]
+        return self.queue.deliver(FreelanceRequest(frames[:body_start], frames[body_start:]))
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
         """Send the reply to a request. Call either this method or ``abandon`` exactly once per request."""
-        self._unanswered -= 1
-        if type(body) is ErrorReply and not accepts_errors(request.address):
-            return []
-        return [SendMessage(CLIENTS, [*request.address, *body])]
+        return self.queue.answer(request, body)
 
     def abandon(self, now: float, item: FreelanceRequest) -> list[Effect[FreelanceRequest]]:
         """Drop the request, which the client will retry on another server."""
-        self._unanswered -= 1
+        self.queue.abandon(item)
+        return []
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        self.queue.disconnected(routing_id)
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[FreelanceRequest]]:
+        is_pong = len(frames) == 2
+        if not is_pong:
+            self.queue.reply_unsent(frames[0])
         return []

@@ -34,7 +34,9 @@ from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
+from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.protocol import NO_CALL_ID, DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
@@ -65,6 +67,8 @@ class _MajordomoBroker(QueueHandle):
         *,
         pulse: Pulse | None = None,
         limits: Limits | None = None,
+        fair_queuing: bool = False,
+        skip_disconnected: bool = False,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -75,6 +79,8 @@ class _MajordomoBroker(QueueHandle):
             endpoint: The address at which to listen for clients and workers, which may use protocol version 1 or 2.
             pulse: The heartbeat interval and timeout.
             limits: When to drop a request, or to consider a busy worker lost.
+            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
+            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -85,9 +91,10 @@ class _MajordomoBroker(QueueHandle):
             options=options,
             max_frame_bytes=max_frame_bytes,
             has_workers=True,
+            reports_departures=skip_disconnected,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
-        self._machine = MajordomoBrokerMachine(pulse, limits)
+        self._machine = MajordomoBrokerMachine(pulse, limits, OverloadOptions(fair_queuing, skip_disconnected))
         # Clients and workers share one socket. The reused state machines know it by the name ``WORKERS``.
         self._drive(self._machine, {WORKERS: config}, context)
 
@@ -390,8 +397,15 @@ MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this
 class _VersionQueueMachine(WorkerQueueMachine):
     """The part of the broker that serves the clients and workers of one protocol version."""
 
-    def __init__(self, version: int, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
-        super().__init__(MajordomoCodec(version), pulse, limits)
+    def __init__(
+        self,
+        version: int,
+        pulse: Pulse | None,
+        limits: Limits | None,
+        overload: OverloadOptions | None,
+        losses: LossReporter,
+    ) -> None:
+        super().__init__(MajordomoCodec(version), pulse, limits, overload, losses)
         self._request_header = list(REQUEST_HEADERS[version])
         self._answer_headers = ANSWER_HEADERS[version]
 
@@ -415,6 +429,12 @@ class _VersionQueueMachine(WorkerQueueMachine):
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
         return self._answer(request.address[0], message.command, service.name, message.body)
 
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        if tuple(frames[1:3]) == self._answer_headers[WorkerCommand.REPLY]:
+            self.reply_unsent(frames[0])
+            return []
+        return super().unsent(now, socket, frames)
+
     def _answer(self, routing_id: bytes, command: WorkerCommand, service: bytes, body: Frames) -> Effect[None]:
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
 
@@ -433,8 +453,12 @@ class MajordomoBrokerMachine(QueueMachine):
     The versions do not share workers, because a version 1 client cannot receive partial replies.
     """
 
-    def __init__(self, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
-        self._versions = {version: _VersionQueueMachine(version, pulse, limits) for version in CLIENT_HEADERS}
+    def __init__(
+        self, pulse: Pulse | None = None, limits: Limits | None = None, overload: OverloadOptions | None = None
+    ) -> None:
+        self._versions = {
+            version: _VersionQueueMachine(version, pulse, limits, overload, self.losses) for version in CLIENT_HEADERS
+        }
         # This counts the messages that belong to neither protocol version.
         self._refused = 0
         # This maps each header frame, such as b"MDPC01", to the method that handles its messages.
@@ -465,6 +489,10 @@ class MajordomoBrokerMachine(QueueMachine):
     def progress(self, now: float, progress: Progress) -> None:
         for queue in self._versions.values():
             queue.progress(now, progress)
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        for queue in self._versions.values():
+            queue.unroutable(now, socket, routing_id)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         return [effect for queue in self._versions.values() for effect in queue.unsent(now, socket, frames)]

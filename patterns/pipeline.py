@@ -237,11 +237,10 @@ class PipelineMachine(WorkerQueueMachine):
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:
         return DeliverItem(TaskDone(request.address[0], list(message.body)))
 
-    def give_up(self, request: QueuedRequest) -> list[Effect[Any]]:
-        effects = super().give_up(request)
+    def give_up(self, service: ServiceQueue, request: QueuedRequest) -> list[Effect[Any]]:
         task_number = int.from_bytes(request.address[0].removeprefix(ACCEPTS_ERRORS), "big")
         if task_number < self._first_wanted_number:
-            return effects
+            return []
         lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
         advice = "the task may be crashing the workers: check it before you submit it again"
-        return [*effects, ReportError(PeerLost(f"{lost}: {advice}"))]
+        return [ReportError(PeerLost(f"{lost}: {advice}"))]

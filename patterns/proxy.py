@@ -10,7 +10,6 @@ blocking code and asyncio. Their ``_drive`` creates the *driver*, which connects
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final, NamedTuple
 
 import zmq
@@ -18,6 +17,7 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
+from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, RequestQueue
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
 from zmesh.patterns.machine.settings import check_counts, check_times
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
@@ -111,7 +111,7 @@ class RequestCounters(NamedTuple):
     answers: int
     """The number of replies that were received from servers."""
     dropped: int
-    """The number of requests that expired or overflowed the queue, plus replies whose client had disconnected."""
+    """The number of requests that expired, overflowed or were skipped, plus replies that reached no client."""
 
 
 class _RequestProxy(NamedListener):
@@ -122,13 +122,22 @@ class _RequestProxy(NamedListener):
         *,
         waiting: int = MAX_WAITING,
         waiting_s: float = WAITING_S,
+        fair_queuing: bool = False,
+        skip_disconnected: bool = False,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        self._machine = RequestProxyMachine(waiting=waiting, waiting_s=waiting_s)
+        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        self._machine = RequestProxyMachine(waiting=waiting, waiting_s=waiting_s, overload=overload)
         configs = {
-            CLIENTS: SocketConfig(zmq.ROUTER, bind=clients, options=options, max_frame_bytes=max_frame_bytes),
+            CLIENTS: SocketConfig(
+                zmq.ROUTER,
+                bind=clients,
+                options=options,
+                max_frame_bytes=max_frame_bytes,
+                reports_departures=skip_disconnected,
+            ),
             SERVERS: SocketConfig(zmq.DEALER, bind=servers, options=options, max_frame_bytes=max_frame_bytes),
         }
         self._drive(self._machine, configs, context)
@@ -145,6 +154,7 @@ class RequestProxy(_RequestProxy, BlockingService[None]):
     REQ sockets connect to the address ``clients``, and REP sockets to the address ``servers``.
 
     While no server is connected, up to ``waiting`` requests are queued, each for at most ``waiting_s`` seconds.
+    ``fair_queuing`` and ``skip_disconnected`` apply to that queue.
     """
 
 
@@ -155,17 +165,31 @@ class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
 
 # Queued requests are retried at this interval, because ZeroMQ does not signal when a server connects.
 POLL_INTERVAL_S: Final = 0.05
+# A proxy forwards requests to busy servers too, and cannot skip those.
+OVERLOAD_ADVICE: Final = "use a ParanoidPirateQueue with skip_disconnected=True"
+
+
+class _WaitingRequest(NamedTuple):
+    expires_at: float
+    frames: Frames
+
+    @property
+    def address(self) -> Frames:
+        return self.frames[:1]
 
 
 class RequestProxyMachine(PatternMachine[None]):
     """Forwards requests and replies, and queues requests while no server can accept them."""
 
-    def __init__(self, *, waiting: int = MAX_WAITING, waiting_s: float = WAITING_S) -> None:
+    def __init__(
+        self, *, waiting: int = MAX_WAITING, waiting_s: float = WAITING_S, overload: OverloadOptions | None = None
+    ) -> None:
         check_counts(waiting=waiting)
         check_times(waiting_s=waiting_s)
         self._max_waiting = waiting
         self._waiting_s = waiting_s
-        self._waiting: deque[tuple[float, Frames]] = deque()  # Holds (expiry time, request), oldest first.
+        self._overload = OverloadPolicy(overload, self.losses, OVERLOAD_ADVICE)
+        self._waiting: RequestQueue[_WaitingRequest] = self._overload.new_queue()
         # If the driver cannot send a request, it passes only the frames back to ``unsent``. So the expiry time of the
         # latest request is kept here.
         self._last_sent_expires_at = 0.0
@@ -186,31 +210,31 @@ class RequestProxyMachine(PatternMachine[None]):
             return [SendMessage(SERVERS, frames)]
         if len(self._waiting) >= self._max_waiting:
             self._dropped += 1
-        else:
-            self._waiting.append((now + self._waiting_s, frames))
+            if not self._waiting.make_room(frames[0]):
+                return []
+        self._waiting.append(_WaitingRequest(now + self._waiting_s, frames))
         return []
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        self._dropped += self._overload.disconnected(routing_id, [self._waiting])
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         """Requeue a request that no server could accept, or drop a reply whose client has disconnected."""
         if socket == CLIENTS:
             self._dropped += 1
+            self._overload.reply_unsent(frames[0], self._answers)
         else:
-            self._waiting.appendleft((self._last_sent_expires_at, frames))
+            self._waiting.appendleft(_WaitingRequest(self._last_sent_expires_at, frames))
             self._try_at = now + POLL_INTERVAL_S
         return []
 
     def handle_timeout(self, now: float) -> list[Effect[None]]:
-        """Drop expired requests, and try to send the oldest remaining request.
+        """Drop expired requests, and try to send the next request.
 
         The next deadline is set to ``now``, so that the queue keeps draining. If the send fails, ``unsent`` postpones
         that deadline.
         """
-        while self._waiting:
-            expires_at, _ = self._waiting[0]
-            if expires_at > now:
-                break
-            self._waiting.popleft()
-            self._dropped += 1
+        self._dropped += self._waiting.remove_oldest_while(lambda request: request.expires_at <= now)
         if not self._waiting:
             self._try_at = None
             return []

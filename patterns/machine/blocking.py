@@ -434,6 +434,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         with self.socket_lock():
             super().receive_all()
 
+    def count_unread(self) -> int:
+        return len(self._arrived)
+
     def discard_arrived(self) -> None:
         """Drop the delivered items that ``next`` has not returned yet."""
         self._arrived.clear()

@@ -117,6 +117,10 @@ class Driver(ABC, Generic[Item]):
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
         """Pass an item or an error to the call that waits for it."""
 
+    @abstractmethod
+    def count_unread(self) -> int:
+        """Return how many delivered items and errors ``next`` has not returned yet."""
+
     # -- for the patterns' public classes ------------------------------------------------------------------------------
 
     @property
@@ -258,6 +262,11 @@ class Driver(ABC, Generic[Item]):
         for name in list(self._sockets):
             while self._receive_batch(name) and self._now() < until:
                 pass
+
+    def report_departures(self) -> None:
+        """Tell the machine now which peers have disconnected. On a blocking driver, hold ``socket_lock()``."""
+        for pattern_socket in self._sockets.values():
+            pattern_socket.report_departures()
 
     def _receive_batch(self, name: str) -> bool:
         """Receive one batch of messages from a socket. Returns whether more may be waiting."""

@@ -13,6 +13,7 @@ from zmesh.patterns.machine.codec import Body, CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, NamedListener, PollableHandle
+from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.settings import Pulse
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate.messages import (
@@ -54,6 +55,8 @@ class _ParanoidPirateQueue(QueueHandle):
         *,
         pulse: Pulse | None = None,
         limits: Limits | None = None,
+        fair_queuing: bool = False,
+        skip_disconnected: bool = False,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -65,11 +68,14 @@ class _ParanoidPirateQueue(QueueHandle):
             workers: The address at which to listen for workers.
             pulse: The heartbeat interval and timeout.
             limits: When to drop a request, or to consider a busy worker lost.
+            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
+            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        self._machine = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
+        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        self._machine = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits, overload)
         configs = {
             name: SocketConfig(
                 zmq.ROUTER,
@@ -77,6 +83,7 @@ class _ParanoidPirateQueue(QueueHandle):
                 options=options,
                 max_frame_bytes=max_frame_bytes,
                 has_workers=name == WORKERS,
+                reports_departures=skip_disconnected and name == CLIENTS,
             )
             for name, endpoint in ((CLIENTS, clients), (WORKERS, workers))
         }

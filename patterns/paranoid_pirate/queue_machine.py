@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import enum
 from abc import abstractmethod
-from collections import deque
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from zmesh.base.public import exported_from
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
+from zmesh.patterns.machine.overload import SKIPPED, OverloadOptions, OverloadPolicy, RequestQueue
 from zmesh.patterns.machine.protocol import (
     Effect,
     Frames,
@@ -26,6 +27,19 @@ from zmesh.patterns.paranoid_pirate.messages import (
     WorkerCodec,
     WorkerCommand,
     WorkerMessage,
+)
+
+TOO_MANY: Final = (
+    "%(owner)s dropped %(count)d request(s)%(service)s, because too many were waiting for a worker: add workers, or "
+    "raise Limits(waiting=...)"
+)
+EXPIRED: Final = (
+    "%(owner)s dropped %(count)d request(s)%(service)s, because no worker was free in time: add workers, or raise "
+    "Limits(waiting_s=...)"
+)
+GIVEN_UP: Final = (
+    "%(owner)s dropped %(count)d request(s)%(service)s, because their workers failed or were lost: check the workers, "
+    "or raise Limits(work_s=..., tries=...)"
 )
 
 
@@ -61,7 +75,7 @@ class QueueStatistics(NamedTuple):
     workers_lost: int
     """The total number of workers that timed out, disconnected or violated the protocol."""
     requests_dropped: int
-    """The total number of requests that exceeded one of the ``Limits``, or lost their worker after a partial reply."""
+    """The total number of requests that exceeded a limit, were skipped, or lost their worker after a partial reply."""
     refused: int
     """The total number of messages that violated the protocol."""
 
@@ -136,7 +150,7 @@ class RegisteredWorker:
 class QueuedRequest:
     """A client's request. ``address`` is the return envelope: the routing id and the frames before the delimiter."""
 
-    __slots__ = ("address", "body", "expires_at", "is_partly_answered", "tries")
+    __slots__ = ("address", "body", "expires_at", "is_partly_answered", "is_skipped", "tries")
 
     def __init__(self, address: Frames, body: Frames, expires_at: float) -> None:
         self.address = address
@@ -144,6 +158,8 @@ class QueuedRequest:
         self.expires_at = expires_at
         self.tries = 0
         self.is_partly_answered = False
+        # If true, the client disconnected while a worker had this request, which is therefore not retried.
+        self.is_skipped = False
 
 
 class ServiceQueue:
@@ -151,9 +167,9 @@ class ServiceQueue:
 
     __slots__ = ("idle", "name", "waiting", "workers")
 
-    def __init__(self, name: bytes) -> None:
+    def __init__(self, name: bytes, waiting: RequestQueue[QueuedRequest]) -> None:
         self.name = name
-        self.waiting: deque[QueuedRequest] = deque()
+        self.waiting = waiting
         self.idle: dict[bytes, RegisteredWorker] = {}  # The longest-idle worker comes first.
         self.workers = 0
 
@@ -162,21 +178,26 @@ class ServiceQueue:
 
     def drop_expired(self, now: float) -> int:
         """Drop the requests that have waited too long, and return their number."""
-        count = 0
-        while self.waiting and self.waiting[0].expires_at <= now:
-            self.waiting.popleft()
-            count += 1
-        return count
+        return self.waiting.remove_oldest_while(lambda request: request.expires_at <= now)
 
 
 class WorkerQueueMachine(QueueMachine):
     """Dispatches requests to workers, and reassigns those of lost workers. Subclasses implement the client side.
 
-    Clients are never told that a request was dropped: they retry after a timeout. Dropped requests are counted.
+    Clients are never told that a request was dropped: they retry after a timeout. The queue reports the losses.
     """
 
-    def __init__(self, codec: WorkerCodec, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
+    def __init__(
+        self,
+        codec: WorkerCodec,
+        pulse: Pulse | None = None,
+        limits: Limits | None = None,
+        overload: OverloadOptions | None = None,
+        losses: LossReporter | None = None,
+    ) -> None:
         self.refused = 0
+        self.losses = losses or self.losses
+        self._overload = OverloadPolicy(overload, self.losses)
         self._codec = codec
         self._pulse = setting("pulse", pulse, codec.pulse)
         self._limits = setting("limits", limits, Limits())
@@ -201,9 +222,9 @@ class WorkerQueueMachine(QueueMachine):
         """Whether workers may offer a service of this name."""
         return True
 
-    def give_up(self, request: QueuedRequest) -> list[Effect[None]]:
+    def give_up(self, service: ServiceQueue, request: QueuedRequest) -> list[Effect[None]]:
         """Drop a request that cannot be retried, because it has used up its attempts or was partly answered."""
-        self._requests_dropped += 1
+        self._count_dropped(GIVEN_UP, service)
         return []
 
     def forget_waiting(self, service: bytes) -> None:
@@ -228,18 +249,32 @@ class WorkerQueueMachine(QueueMachine):
     # -- dispatching requests ------------------------------------------------------------------------------------------
 
     def add_request(self, now: float, service_name: bytes, address: Frames, body: Frames) -> list[Effect[None]]:
-        if self._waiting_count >= self._limits.waiting:
-            self._requests_dropped += 1
-            return []
         service = self._service(service_name)
+        if self._waiting_count >= self._limits.waiting and len(service.waiting) >= self._share_of(service):
+            self._count_dropped(TOO_MANY, service)
+            if not service.waiting.make_room(address[0]):
+                return []
+            self._waiting_count -= 1
         service.waiting.append(QueuedRequest(address, body, now + self._limits.waiting_s))
         self._waiting_count += 1
         return self._dispatch(now, service)
 
+    def _share_of(self, service: ServiceQueue) -> int:
+        """Return how many requests a service may queue, however many the other services have.
+
+        Clients can make up any number of names, so a service without workers gets only a part of the limit.
+        """
+        return self._limits.waiting if service.workers else self._limits.waiting // len(self._services)
+
+    def _count_dropped(self, warning: str, service: ServiceQueue, count: int = 1) -> None:
+        self._requests_dropped += count
+        name = service.name[:200].decode(errors="replace")
+        self.losses.add(warning, count, service=f", the last for the service {name!r}" if name else "")
+
     def _service(self, name: bytes) -> ServiceQueue:
         service = self._services.get(name)
         if service is None:
-            service = self._services[name] = ServiceQueue(name)
+            service = self._services[name] = ServiceQueue(name, self._overload.new_queue())
         return service
 
     def _dispatch(self, now: float, service: ServiceQueue) -> list[Effect[None]]:
@@ -251,7 +286,7 @@ class WorkerQueueMachine(QueueMachine):
             if request.expires_at > now:
                 effects.append(self._assign(now, service.next_worker(), request))
             else:
-                self._requests_dropped += 1
+                self._count_dropped(EXPIRED, service)
         return effects
 
     def _assign(self, now: float, worker: RegisteredWorker, request: QueuedRequest) -> Effect[None]:
@@ -358,7 +393,7 @@ class WorkerQueueMachine(QueueMachine):
                 effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
         for service in list(self._services.values()):
             expired = service.drop_expired(now)
-            self._requests_dropped += expired
+            self._count_dropped(EXPIRED, service, expired)
             self._waiting_count -= expired
             if not service.workers and not service.waiting:
                 del self._services[service.name]
@@ -388,10 +423,26 @@ class WorkerQueueMachine(QueueMachine):
         else:
             worker.lost_at = worker.reply_by
 
+    # -- lost clients --------------------------------------------------------------------------------------------------
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        """With ``skip_disconnected``, drop the waiting requests of a client that has disconnected."""
+        skipped = self._overload.disconnected(routing_id, (service.waiting for service in self._services.values()))
+        self._waiting_count -= skipped
+        self._requests_dropped += skipped
+        if self._overload.options.skip_disconnected:
+            for worker in self._workers.values():
+                if worker.request is not None and worker.request.address[0] == routing_id:
+                    worker.request.is_skipped = True
+
+    def reply_unsent(self, client: bytes) -> None:
+        """Record that the latest reply could not be sent to its client."""
+        self._overload.reply_unsent(client, self._reply_count)
+
     # -- lost workers --------------------------------------------------------------------------------------------------
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        """Remove a worker that has become unreachable. An unreachable client needs no cleanup."""
+        """Remove a worker that has become unreachable. Subclasses handle the messages to clients."""
         worker = self._workers.get(frames[0]) if socket == WORKERS else None
         if worker is None:
             return []
@@ -414,8 +465,11 @@ class WorkerQueueMachine(QueueMachine):
         worker.request = None
         if request is None:
             return []
+        if request.is_skipped:
+            self._count_dropped(SKIPPED, worker.service)
+            return []
         if request.tries >= self._limits.tries or request.is_partly_answered:
-            return self.give_up(request)
+            return self.give_up(worker.service, request)
         request.expires_at = now + self._limits.waiting_s
         worker.service.waiting.appendleft(request)
         self._waiting_count += 1
@@ -450,3 +504,12 @@ class ParanoidPirateMachine(WorkerQueueMachine):
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
         return SendMessage(CLIENTS, [*request.address, b"", *message.body])
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        if socket == CLIENTS:
+            super().unroutable(now, socket, routing_id)
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        if socket == CLIENTS:
+            self.reply_unsent(frames[0])
+        return super().unsent(now, socket, frames)

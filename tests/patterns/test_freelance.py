@@ -141,7 +141,7 @@ def test_a_server_drops_requests_beyond_its_limit() -> None:
     assert isinstance(delivered, DeliverItem)
     assert service.reply(0.1, delivered.item, [b"y"]) == [SendMessage(CLIENTS, [b"C", b"1", b"y"])]
     assert service.receive(0.2, CLIENTS, [b"C", b"3", b"x"]) != []
-    assert service.dropped == 1
+    assert service.losses.total == 1
 
 
 # -- the failure story -------------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ class DepartureTracker:
         self,
         new_receiver: Callable[[dict[bytes, int]], Receiver],
         read_events: Callable[[], None],
-        recent_senders: dict[bytes, int],
+        recent_senders: dict[bytes, int] | None,
         on_new_sender: Callable[[int, bytes], None] | None,
     ) -> None:
         self._last_sender: dict[bytes, int] = {}
@@ -62,7 +62,8 @@ class DepartureTracker:
             self._drains += 1
             raise
         routing_id, descriptor = self._last_sender.popitem()
-        self._recent_senders[routing_id] = descriptor
+        if self._recent_senders is not None:
+            self._recent_senders[routing_id] = descriptor
         # The events must be current, or a later one could close the connection that preceded this message's. That
         # cannot happen to a known routing id that ZeroMQ has generated, because it belongs to one connection.
         if is_chosen(routing_id) or routing_id not in self._connection_of:

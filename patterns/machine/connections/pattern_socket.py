@@ -161,7 +161,7 @@ class PatternSocket:
             self._peer_meters = PeerMeters()
         # For the meters, receiving records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
-        if self.config.reports_departures and recent_senders is not None:
+        if self.config.reports_departures:
             on_new_sender = None if self._duplicate_ids is None else self._duplicate_ids.heard
             self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders, on_new_sender)
             self.receive = self._departures.receive
@@ -290,9 +290,7 @@ class PatternSocket:
     def sample(self) -> list[Progress]:
         """Do the periodic upkeep of the connections, and return the progress of large messages since the last call."""
         self._maintain_connections()
-        if self._departures is not None:
-            for routing_id in self._departures.take_departed():
-                self._machine.unroutable(time.monotonic(), self.name, routing_id)
+        self.report_departures()
         if self._peer_meters is not None:
             if self._duplicate_ids is not None:
                 self._duplicate_ids.check(self._peer_meters.seen)
@@ -310,6 +308,14 @@ class PatternSocket:
         self._has_message_since_sample = False
         self.wants_next_message = True
         return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
+
+    def report_departures(self) -> None:
+        """Tell the machine of the peers whose connections have closed, once it has got all their messages."""
+        if self._departures is None or self._backlog:
+            return
+        self.read_events()
+        for routing_id in self._departures.take_departed():
+            self._machine.unroutable(time.monotonic(), self.name, routing_id)
 
     def _report_unanswered(self, meters: PeerMeters, detector: StallDetector) -> None:
         """Tell the machine for how long each peer has not answered on any of its connections."""
