@@ -8,16 +8,21 @@ See P. Hintjens, The ZeroMQ Guide, chapter 1, "Divide and Conquer".
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import AsyncIterator, Iterable, Iterator
+import threading
+import time
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Generic, Literal, NamedTuple, overload
 
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.errors import PeerError, PeerLost, UsageError
+from zmesh.errors import NetworkError, PeerError, PeerLost, UsageError
 from zmesh.patterns.machine.asynchronous import yield_while_busy
+from zmesh.patterns.machine.blocking import CATCH_UP_S, BlockingDriver
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
@@ -37,6 +42,8 @@ from zmesh.patterns.paranoid_pirate import (
 )
 
 AT_ONCE: Final = 1000
+# After reading tasks for this long, a pipeline serves its workers and yields their results, before it reads more.
+READ_SLICE_S: Final = 0.001
 
 # A task is one frame, a list of frames or, with a codec, one value.
 Task = Any
@@ -84,6 +91,7 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         # These are the tasks of the current ``results`` call, by number. Late answers to earlier calls are ignored.
         self._unfinished: dict[bytes, Task] = {}
+        self._has_async_source = False  # True while ``results`` reads from an asynchronous iterable.
         config = SocketConfig(
             zmq.ROUTER,
             bind=endpoint,
@@ -94,18 +102,27 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         )
         self._drive(self._machine, {WORKERS: config}, context)
 
+    def _is_busy(self) -> bool:
+        return bool(self._unfinished) or self._has_async_source
+
     def _check_idle(self) -> None:
-        if self._unfinished:
+        if self._is_busy():
             raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
     def _submit_more(self, source: Iterator[Task]) -> bool:
-        """Submit tasks from ``source``, up to the ``at_once`` limit. Returns whether any task is unfinished."""
+        """Submit tasks from ``source``, up to the ``at_once`` limit. Returns True if ``READ_SLICE_S`` ran out first."""
+        until = time.monotonic() + READ_SLICE_S
         for task in islice(source, self._at_once - len(self._unfinished)):
-            frames = self._codec.encode_body(task)
-            number = self._machine.next_number()
-            self._unfinished[number] = task
-            self._driver.act(self._machine.add, number, frames)
-        return bool(self._unfinished)
+            self._submit(task)
+            if time.monotonic() >= until:
+                return True
+        return False
+
+    def _submit(self, task: Task) -> None:
+        frames = self._codec.encode_body(task)
+        number = self._machine.next_number()
+        self._unfinished[number] = task
+        self._driver.act(self._machine.add, number, frames)
 
     def _finish(self, done: TaskDone, return_exceptions: bool) -> tuple[Task, Body]:
         task = self._unfinished.pop(done.number)
@@ -124,6 +141,44 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         self._unfinished.clear()
         if self._driver.is_open:
             self._driver.act(self._machine.drop_waiting)
+
+
+class _BlockingSource(Iterator[Task]):
+    """Reads the user's tasks, and has a thread serve the workers whenever a read takes long.
+
+    The reading itself stays on the user's thread, because a source such as an SQLite cursor works only there.
+    """
+
+    def __init__(self, tasks: Iterable[Task], driver: BlockingDriver[TaskDone]) -> None:
+        self._tasks = iter(tasks)
+        self._driver = driver
+        self._read_began_at = math.inf  # This is infinite between reads.
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._serve_during_reads, name="zmesh-pipeline", daemon=True)
+        if not isinstance(tasks, list | tuple):
+            # Starting fails at interpreter exit, or at the thread limit. Workers are then served only between reads.
+            with suppress(RuntimeError):
+                self._thread.start()
+
+    def __next__(self) -> Task:
+        try:
+            self._read_began_at = time.monotonic()
+            return next(self._tasks)
+        finally:
+            self._read_began_at = math.inf
+
+    def close(self) -> None:
+        self._is_closed.set()
+        # The garbage collector may close an abandoned ``results`` on any thread.
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join()
+
+    def _serve_during_reads(self) -> None:
+        # If the pipeline fails or is closed, the user's thread gets the error from its own next call.
+        with suppress(NetworkError, zmq.ZMQError):
+            while not self._is_closed.wait(CATCH_UP_S) and not self._driver.is_stopped:
+                if time.monotonic() >= self._read_began_at + READ_SLICE_S:
+                    self._driver.wait_until(lambda: self._read_began_at == math.inf, math.inf)
 
 
 @exported_from("zmesh.patterns")
@@ -157,16 +212,29 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
             PeerLost: ``tries`` workers were lost while handling the same task.
         """
         self._check_idle()
-        source = iter(tasks)
+        source = _BlockingSource(tasks, self._driver)
         try:
-            while self._submit_more(source):
-                done = self._driver.next_stream_part()
-                if done is None:
-                    break
+            for done in self._completions(source):
                 if done.number in self._unfinished:
                     yield self._finish(done, return_exceptions)
         finally:
-            self._abandon_unfinished()
+            try:
+                self._abandon_unfinished()
+            finally:
+                source.close()
+
+    def _completions(self, source: Iterator[Task]) -> Iterator[TaskDone]:
+        """Alternate between submitting tasks and yielding answers, until all are done or ``stop`` is called."""
+        while True:
+            is_source_slow = self._submit_more(source)
+            if is_source_slow and not self._driver.is_stopped:
+                while (done := self._driver.next(0)) is not None:
+                    yield done
+                continue
+            done = self._driver.next_stream_part() if self._unfinished else None
+            if done is None:
+                return
+            yield done
 
 
 @exported_from("zmesh.patterns")
@@ -175,32 +243,83 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
 
     @overload
     def results(
-        self, tasks: Iterable[Task], *, return_exceptions: Literal[False] = ...
+        self, tasks: Iterable[Task] | AsyncIterable[Task], *, return_exceptions: Literal[False] = ...
     ) -> AsyncIterator[tuple[Task, Value]]: ...
     @overload
     def results(
-        self, tasks: Iterable[Task], *, return_exceptions: bool
+        self, tasks: Iterable[Task] | AsyncIterable[Task], *, return_exceptions: bool
     ) -> AsyncIterator[tuple[Task, Value | PeerError]]: ...
     async def results(
-        self, tasks: Iterable[Task], *, return_exceptions: bool = False
+        self, tasks: Iterable[Task] | AsyncIterable[Task], *, return_exceptions: bool = False
     ) -> AsyncIterator[tuple[Task, Body]]:
-        """Yield ``(task, result)`` in order of completion.
+        """Yield ``(task, result)`` in order of completion. A slow source of tasks should be an async iterable.
 
         Raises ``PeerLost`` if ``tries`` workers were lost while handling the same task.
 
         A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
         """
         # After a ``break`` out of an earlier ``results``, give the event loop a moment to close that generator.
-        await yield_while_busy(lambda: bool(self._unfinished))
+        await yield_while_busy(self._is_busy)
         self._check_idle()
-        source = iter(tasks)
+        if isinstance(tasks, AsyncIterable) and not isinstance(tasks, Iterable):
+            completions = self._completions_of_async(tasks)
+        else:
+            completions = self._completions(iter(tasks))
         try:
-            while self._submit_more(source):
-                done = await self._driver.next()
+            async for done in completions:
                 if done.number in self._unfinished:
                     yield self._finish(done, return_exceptions)
         finally:
             self._abandon_unfinished()
+            await completions.aclose()
+
+    async def _completions(self, source: Iterator[Task]) -> AsyncGenerator[TaskDone, None]:
+        """Alternate between submitting tasks and yielding answers, until all are done."""
+        while True:
+            is_source_slow = self._submit_more(source)
+            if is_source_slow:
+                await self._driver.give_way()
+                self._driver.receive_all()
+                end_of_arrived = self._queue_marker()
+                while (done := await self._driver.next()) is not end_of_arrived:
+                    yield done
+            elif self._unfinished:
+                yield await self._driver.next()
+            else:
+                return
+
+    async def _completions_of_async(self, tasks: AsyncIterable[Task]) -> AsyncGenerator[TaskDone, None]:
+        """Yield answers while another asyncio task submits ``tasks``. Raises any exception of the source."""
+        has_room = asyncio.Event()
+        feeder = asyncio.create_task(self._feed(tasks, has_room))
+        feeder.add_done_callback(lambda _: self._queue_marker())
+        self._has_async_source = True
+        try:
+            while True:
+                if feeder.done():
+                    feeder.result()
+                    if not self._unfinished:
+                        return
+                yield await self._driver.next()
+                has_room.set()
+        finally:
+            self._has_async_source = False
+            feeder.cancel()
+
+    async def _feed(self, tasks: AsyncIterable[Task], has_room: asyncio.Event) -> None:
+        async for task in tasks:
+            self._submit(task)
+            await self._driver.give_way()
+            while len(self._unfinished) >= self._at_once:
+                has_room.clear()
+                await has_room.wait()
+
+    def _queue_marker(self) -> TaskDone:
+        """Queue an item that belongs to no task behind the answers that have arrived. It wakes ``results``."""
+        marker = TaskDone(b"", [])
+        if self._driver.is_open:
+            self._driver.perform([DeliverItem(marker)])
+        return marker
 
 
 class PipelineMachine(WorkerQueueMachine):
@@ -231,7 +350,7 @@ class PipelineMachine(WorkerQueueMachine):
         return self.receive_from_worker(now, frames[0], frames[1:])
 
     def backlog_bytes(self, socket: str) -> float:
-        """Return infinity, so that no result is dropped. Memory stays bounded, at one unread result per worker."""
+        """Return infinity, so that no result is dropped. Memory stays bounded, at ``at_once`` unread results."""
         return math.inf
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:
