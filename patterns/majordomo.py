@@ -392,6 +392,8 @@ class MajordomoCodec(WorkerCodec):
 # -- the broker's machine ----------------------------------------------------------------------------------------------
 
 MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this prefix (8/MMI).
+# This extension tells a client for how many milliseconds a worker has had its request. Titanic uses it.
+WORK_TIME: Final = b"mmi.zmesh.work-time"
 
 
 class _VersionQueueMachine(WorkerQueueMachine):
@@ -419,6 +421,10 @@ class _VersionQueueMachine(WorkerQueueMachine):
             return []
         service = frames[size]
         body = frames[size + 1 :]
+        if service == WORK_TIME:
+            work_time_s = self.work_time_s(now, body[0], routing_id)
+            status = [b"404"] if work_time_s is None else [b"200", b"%d" % (1000 * work_time_s)]
+            return [self._answer(routing_id, WorkerCommand.REPLY, service, status)]
         if service.startswith(MANAGEMENT):
             return [self._answer(routing_id, WorkerCommand.REPLY, service, [self._management_status(service, body)])]
         return self.add_request(now, service, [routing_id], body)
@@ -439,7 +445,7 @@ class _VersionQueueMachine(WorkerQueueMachine):
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
 
     def _management_status(self, service: bytes, body: Frames) -> bytes:
-        """Return the 8/MMI status code for a management request. Only ``mmi.service`` is implemented."""
+        """Return the 8/MMI status code for a management request. The standard defines ``mmi.service``."""
         if service != b"mmi.service":
             return b"501"
         return b"200" if self.has_workers(body[0]) else b"404"

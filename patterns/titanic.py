@@ -54,6 +54,9 @@ from zmesh.patterns.machine.protocol import (
 from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, path_of, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, SocketConfigs
 from zmesh.patterns.majordomo import (
+    CLIENT_HEADERS,
+    MANAGEMENT,
+    WORK_TIME,
     AsyncMajordomoClient,
     MajordomoClient,
     MajordomoClientMachine,
@@ -216,8 +219,8 @@ class _TitanicServer(Handle[DiskJob]):
         Args:
             endpoint: The address of the Majordomo broker.
             path: The SQLite file that stores requests and replies.
-            callers: How many stored requests are forwarded concurrently.
-            work_s: How long to wait for a service's reply.
+            callers: How many requests are forwarded concurrently. Up to three more may go to services that have none.
+            work_s: The time that a worker has to reply, without the time in the broker's queue.
             retry_s: The delay before an unresponsive service is tried again.
             keep_s: The age at which a request and its reply are deleted.
             max_file_bytes: The size limit of the file.
@@ -312,6 +315,23 @@ class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
 SERVICES: Final = {kind.value: kind for kind in (JobKind.SAVE_REQUEST, JobKind.FIND_ANSWER, JobKind.DELETE)}
 DELETE_OLD_EVERY_S: Final = 3600.0
 REQUEST_ID: Final = re.compile(rb"[0-9A-Za-z]{32}")
+# At most this many further callers are kept for services that have no request in flight, so that a slow service cannot
+# occupy all callers. Each needs a connection to the broker.
+MAX_SPARE_CALLERS: Final = 3
+# The broker has this long, or ``work_s`` if that is shorter, to tell when a worker began a request.
+BROKER_TIMEOUT_S: Final = 5.0
+
+EXPIRED: Final = (
+    "%(owner)s deleted %(count)d request(s) that no worker had answered in time: start their workers, or raise keep_s="
+)
+UNSAVED: Final = (
+    "%(owner)s dropped %(count)d reply(s) that it could not store (%(status)s), and will repeat the work: forget old "
+    "requests, free the disk, or raise max_file_bytes="
+)
+OVERDUE: Final = (
+    "%(owner)s gave up on %(count)d reply(s), and will repeat the work: no worker of %(service).200r replied within "
+    "work_s=%(work_s)g, so check the workers, or raise that limit"
+)
 
 
 class StoredRequestState(enum.Enum):
@@ -400,11 +420,65 @@ class _UnansweredRequests:
             self.states[request_id] = state
 
 
+class _WorkTimingClient(MajordomoClientMachine):
+    """A Majordomo client whose timeout counts only a worker's time, and not the wait in the broker's queue.
+
+    When ``work_s`` has passed, the client asks the broker for how long a worker has had the request, and then waits for
+    the remaining time. A broker without that extension tells nothing. The client then counts from ``queued_until``.
+    """
+
+    def __init__(self, work_s: float) -> None:
+        super().__init__(version=1, timeout_s=work_s, tries=1)
+        self.broker_has_management = False  # True if the broker has answered ``mmi.service`` with 200.
+        self.sent_at = 0.0
+        # Until this time, the request may have waited behind earlier ones of the same Titanic server.
+        self.queued_until = 0.0
+        self._is_checking = False  # True while the question to the broker is unanswered.
+
+    def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
+        self.sent_at = now
+        self.queued_until = now
+        self._is_checking = False
+        return super().ask(now, service, body)
+
+    def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
+        is_overdue = self._deadline is not None and now >= self._deadline
+        if not is_overdue or self._is_checking or self.service.startswith(MANAGEMENT):
+            return super().handle_timeout(now)
+        if not self.broker_has_management:
+            return self._time_from(now, self.queued_until)
+        self._is_checking = True
+        self._deadline = now + min(self._timeout_s, BROKER_TIMEOUT_S)
+        return [SendMessage(SERVER, [*CLIENT_HEADERS[1], WORK_TIME, self.service])]
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        if list(frames[:3]) != [*CLIENT_HEADERS[1], WORK_TIME]:
+            return super().receive(now, socket, frames)
+        if self._deadline is None or not self._is_checking:
+            return []  # The service's reply has arrived first.
+        self._is_checking = False
+        match frames[3:]:
+            case [b"200", milliseconds] if re.fullmatch(rb"\d{1,15}", milliseconds):
+                return self._time_from(now, now - int(milliseconds) / 1000)
+            case [b"404"]:
+                self._deadline = now
+                return super().handle_timeout(now)
+            case _:
+                return self._time_from(now, self.queued_until)
+
+    def _time_from(self, now: float, began_at: float) -> list[Effect[list[bytes]]]:
+        """Give the worker ``work_s`` from ``began_at``, and fail the request if that time is already over."""
+        self._deadline = began_at + self._timeout_s
+        if now >= self._deadline:
+            self.losses.add(OVERDUE, service=self.service, work_s=self._timeout_s)
+        return super().handle_timeout(now)
+
+
 class _Caller:
     """A Majordomo client that forwards one stored request at a time. ``request_id`` is empty while it is idle."""
 
     def __init__(self, work_s: float) -> None:
-        self.client = MajordomoClientMachine(version=1, timeout_s=work_s, tries=1)
+        self.client = _WorkTimingClient(work_s)
         self.request_id = b""
         self.service = b""
         self.is_asking_broker = False
@@ -415,7 +489,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     """The state machine of a Titanic server.
 
     It contains three Majordomo workers, one for each ``titanic.*`` service, and several Majordomo clients that forward
-    the stored requests. ``callers`` is the number of those clients.
+    the stored requests. ``callers`` is the number of those clients, not counting the spare ones.
 
     Request bodies are kept on disk only. A request takes these steps:
 
@@ -425,7 +499,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
     3. After the job LOAD_REQUEST, ``_send_loaded_request`` sends it to the service.
     4. ``_receive_answer`` gets the reply. After the job SAVE_ANSWER, ``_finish_forwarding`` frees the caller.
 
-    If step 2, 3 or 4 fails, the request returns to its queue, and its service is skipped for ``retry_s``.
+    If step 2, 3 or 4 fails, the request returns to its queue, and its service is skipped for ``retry_s``. A request
+    that has timed out also waits until the service's other requests have ended. Otherwise it would queue behind them,
+    and a broker that has dropped it for waiting too long could do that again and again.
     """
 
     def __init__(
@@ -443,15 +519,22 @@ class TitanicMachine(PatternMachine[DiskJob]):
         self._workers = {
             name: WorkerMachine(MajordomoCodec(version=1), rng, service=name.encode(), pulse=pulse) for name in SERVICES
         }
-        self._callers = {f"caller {number}": _Caller(work_s) for number in range(callers)}
+        self._max_in_flight = callers
+        # With ``callers=1``, there is no spare caller, so requests still run one at a time.
+        spare_callers = min(callers - 1, MAX_SPARE_CALLERS)
+        self._callers = {f"caller {number}": _Caller(work_s) for number in range(callers + spare_callers)}
         self._inner_machines: dict[str, PatternMachine[list[bytes]]] = {
             **self._workers,
             **{name: caller.client for name, caller in self._callers.items()},
         }
+        for inner in self._inner_machines.values():
+            inner.losses = self.losses
         self._requests = _UnansweredRequests()
         self._retry_at: dict[bytes, float] = {}  # Maps each unresponsive service to its retry time.
         # These services answered their last request, so there is no need to ask the broker whether they have workers.
         self._responsive_services: dict[bytes, None] = {}
+        # These services had a timeout, and get no further request while they have one in flight.
+        self._draining_services: set[bytes] = set()
         self._delete_old_at = 0.0
 
     @property
@@ -515,10 +598,13 @@ class TitanicMachine(PatternMachine[DiskJob]):
         """Handle the result of a storage operation."""
         if job.kind is JobKind.DELETE_OLD:
             self._requests.forget_expired(frames)
+            self.losses.add(EXPIRED, len(frames))
             return []
         if job.kind is JobKind.LOAD_REQUEST:
             return self._send_loaded_request(now, job, status, frames)
         if job.kind is JobKind.SAVE_ANSWER:
+            if status != OK:
+                self.losses.add(UNSAVED, status=status.decode())
             return self._finish_forwarding(now, job, status)
 
         # The other jobs come from the ``titanic.*`` services, whose client waits for the result.
@@ -572,7 +658,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
                 continue
             has_request = self._assign_request(caller)
             if not has_request:
-                continue
+                break
             if caller.service in self._responsive_services:
                 effects.append(DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name)))
             else:
@@ -583,9 +669,14 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return effects
 
     def _assign_request(self, caller: _Caller) -> bool:
-        """Give an idle caller the next request of a service that is not backing off. Returns False if there is none."""
+        """Give an idle caller the next request of a service that may have one. Returns False if there is none."""
+        in_flight = [other.service for other in self._callers.values() if other.request_id]
+        self._draining_services.intersection_update(in_flight)
+        # A spare caller may take only a service that has no request in flight.
+        skipped = set(in_flight) if len(in_flight) >= self._max_in_flight else self._draining_services
         while not caller.request_id:
-            service = next((name for name in self._requests.waiting if name not in self._retry_at), None)
+            candidates = (name for name in self._requests.waiting if name not in self._retry_at and name not in skipped)
+            service = next(candidates, None)
             if service is None:
                 return False
             caller.request_id = self._requests.take(service)
@@ -598,10 +689,11 @@ class TitanicMachine(PatternMachine[DiskJob]):
         """Handle a reply or an error that a caller has received, from the broker's check or from the service."""
         if isinstance(effect, ReportError):
             if caller.is_asking_broker or not isinstance(effect.error, HandlerFailed):
+                self._draining_services.add(caller.service)
                 return self._retry_later(now, caller)
             # The error of the service's handler is a final answer, which is stored like any other.
             failure = ErrorReply.of(effect.error.error_type, effect.error.error_text)
-            return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, failure, name))]
+            return self._save_answer(now, name, caller, failure)
         # The reply arrives in parts, and an empty item marks its end.
         if effect.item:
             caller.answer += effect.item
@@ -610,11 +702,20 @@ class TitanicMachine(PatternMachine[DiskJob]):
         caller.answer = []
         if not caller.is_asking_broker:
             self._responsive_services[caller.service] = None
-            return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, answer, name))]
+            return self._save_answer(now, name, caller, answer)
         caller.is_asking_broker = False
         if answer == [b"404"]:  # The service has no workers.
             return self._retry_later(now, caller)
+        for other in self._callers.values():
+            other.client.broker_has_management = answer == [b"200"]
         return [DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name))]
+
+    def _save_answer(self, now: float, name: str, caller: _Caller, answer: Frames) -> Effects:
+        """Store an answer, and note that the service's later requests may have waited for its worker until now."""
+        for other in self._callers.values():
+            if other.service == caller.service and other.client.sent_at >= caller.client.sent_at:
+                other.client.queued_until = now
+        return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, answer, name))]
 
     def _send_loaded_request(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
         if status != OK:

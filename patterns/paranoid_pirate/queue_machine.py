@@ -236,6 +236,19 @@ class WorkerQueueMachine(QueueMachine):
     def has_workers(self, service: bytes) -> bool:
         return service in self._services and self._services[service].workers > 0
 
+    def work_time_s(self, now: float, service: bytes, client: bytes) -> float | None:
+        """Return for how long a worker has had the client's request, which is 0 while the request is queued.
+
+        Returns None if the request has been dropped, or if its service has no workers.
+        """
+        if not self.has_workers(service):
+            return None
+        for worker in self._workers.values():
+            if worker.request is not None and worker.request.address[0] == client:
+                return now - worker.request_sent_at
+        is_queued = any(request.address[0] == client for request in self._services[service].waiting)
+        return 0.0 if is_queued else None
+
     def statistics(self) -> QueueStatistics:
         return QueueStatistics(
             len(self._workers),
