@@ -203,6 +203,13 @@ class AgentManager:
     async def unregister(self, agent_id: int) -> None:
         """Close an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""
         check_agent_id(agent_id)
+        mailbox = self._mailboxes.get(agent_id)
+        task = asyncio.current_task()
+        is_interrupted = task is not None and task.cancelling()
+        if mailbox is not None and not is_interrupted and mailbox is not self._mailboxes.of_current_handler():
+            await self._mailboxes.finish_turns([mailbox])
+            if mailbox.closed:
+                return
         agent = self.agents.by_id.pop(agent_id, None)
         if agent is None:
             raise UnknownAgent(f"agent {agent_id} is not registered on this node")

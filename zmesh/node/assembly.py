@@ -687,6 +687,8 @@ class Node:
             await self.finish_running_work()
 
         await self._stop_getting_work(ending)
+        if ending is Ending.NORMAL:
+            await self.plane.mailboxes.finish_turns(self.plane.mailboxes.values())
         await self._hand_over_duties(timeout_s)
         await self._finish_handlers(ending, leaving)
         await self._deliver_last_messages(ending, timeout_s)

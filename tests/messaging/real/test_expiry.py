@@ -151,7 +151,8 @@ async def test_what_expires_while_the_handler_has_those_before_is_not_handed_to_
 ) -> None:
     got, lost = await handled_late(home, in_one_record_group)
     assert 0 < len(got) < 10
-    assert lost == [(LossCause.EXPIRED, 1)] * (10 - len(got))
+    assert {cause for cause, _ in lost} == {LossCause.EXPIRED}
+    assert sum(count for _, count in lost) == 10 - len(got)
 
 
 @pytest.mark.ablation
@@ -161,4 +162,5 @@ async def test_without_a_check_before_each_handler_it_would_be(home: Path, monke
     monkeypatch.setattr(
         "zmesh.messaging.mailboxes.handlers.FailureReporter.skip_expired", lambda self, messages, *arguments: messages
     )
+    monkeypatch.setattr("zmesh.messaging.mailboxes.turns.Turns.check", lambda self: False)
     assert await handled_late(home, True) == ([b"%d" % number for number in range(10)], [])

@@ -8,6 +8,7 @@ makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 - ``mailbox``: ``Mailbox``, which calls the handler.
 - ``table``: ``Mailboxes``, all mailboxes of a node, with the sweep for expired messages and stuck handlers.
 - ``running``: the node's suspended handlers, their deadlines and keepalives.
+- ``turns``: how a handler that blocks the event loop takes turns with the sockets.
 - ``request_control``: a requester's CANCEL, CREDIT and WATCH records, and the loss of a requester.
 - ``backlog``: the queue of waiting messages, and its limits.
 - ``full_mailboxes``: the sender's side of those limits, where messages for a full mailbox wait.

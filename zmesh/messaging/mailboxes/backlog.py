@@ -100,8 +100,11 @@ class Backlog:
 
     # -- adding messages -----------------------------------------------------------------------------------------------
 
-    def put(self, batch: Batch) -> int:
-        """Add a batch. Returns how many of its messages hold credit from now on."""
+    def put(self, batch: Batch, is_relaxed: bool = False) -> int:
+        """Add a batch. Returns how many of its messages hold credit from now on.
+
+        With ``is_relaxed``, the batch pauses no sender and keeps its credit, as if it were still in the socket.
+        """
         batch.agent_id = self._agent_id
         self._node_index.add(batch)
         if batch.is_durable:
@@ -109,6 +112,8 @@ class Backlog:
             return batch.left
         # ``source`` leads to the sender that may be told to pause. A mailbox that drops messages pauses nobody.
         source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
+        if is_relaxed and source not in self.held_senders:
+            source = None
         size = batch.left * batch.credit_bytes
         is_crowded = self._buffered_bytes.is_crowded(batch.credit_window)
         updates = self._pressure.arrived(source, batch.left, size, batch.priority, is_crowded=is_crowded)
@@ -116,7 +121,9 @@ class Backlog:
         self._apply_allowances(updates)
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
-            self._drop_excess(arriving=batch)
+            self.drop_excess(batch, is_relaxed)
+        if is_relaxed and source is None:
+            return batch.left
 
         # Buffer the batch if other agents need its credit. They do if it came over a link, whose window they all share,
         # or if its sender is paused for this agent.
@@ -143,11 +150,11 @@ class Backlog:
         if batch.uses_link_credit and not batch.is_buffered:
             self._buffered_bytes.buffer_batch(remainder)
 
-    def apply_limit(self, batch: Batch) -> None:
+    def apply_limit(self, batch: Batch, is_relaxed: bool) -> None:
         """Drop messages, or make their sender wait, if ``put_back`` has just filled the mailbox."""
         if self._overflow is not BLOCK:
-            self._drop_excess(arriving=None)
-        elif batch.origin is not None and not batch.is_durable:
+            self.drop_excess(None, is_relaxed)
+        elif batch.origin is not None and not batch.is_durable and not is_relaxed:
             # ``put_back`` has counted the messages already, so this only checks whether the mailbox is full.
             self._apply_allowances(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
 
@@ -312,16 +319,21 @@ class Backlog:
             if is_from_sender and not batch.is_durable and not batch.is_buffered:
                 self._buffered_bytes.buffer_batch(batch)
 
-    def _drop_excess(self, arriving: Batch | None) -> None:
-        """Drop messages above the limit, lowest priority first."""
+    def drop_excess(self, arriving: Batch | None = None, is_relaxed: bool = False) -> None:
+        """Drop messages above the limit, lowest priority first. A relaxed limit only bounds their memory."""
         pressure = self._pressure
+        limit = self._limit
+        limit_bytes = self._limit_bytes
+        if is_relaxed:
+            limit = pressure.queued
+            limit_bytes = BUFFERED_WINDOWS * self._buffered_bytes.window_bytes
         # A single message may exceed the limit on size, or it could never be delivered.
-        while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
+        while pressure.queued > limit or (pressure.queued_bytes > limit_bytes and pressure.queued > 1):
             victim = self._batch_to_drop()
             size = max(1, victim.credit_bytes)
-            excess_bytes = pressure.queued_bytes - self._limit_bytes
+            excess_bytes = pressure.queued_bytes - limit_bytes
             # Find how many messages must go to satisfy both the limit on their number and the limit on their size.
-            excess = max(pressure.queued - self._limit, (excess_bytes + size - 1) // size)
+            excess = max(pressure.queued - limit, (excess_bytes + size - 1) // size)
             count = min(max(1, excess), victim.left, pressure.queued)
             dropped = victim.drop(count, from_end=self._overflow is not DROP_OLDEST)
             pressure.departed(count, count * victim.credit_bytes, victim.priority)

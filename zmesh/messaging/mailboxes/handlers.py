@@ -238,6 +238,8 @@ class _TaskBody(msgspec.Struct, eq=False):
     yielded: Any = None
     # The task waits for this future if it runs before it has a coroutine.
     handoff: asyncio.Future[None] | None = None
+    # If this is set before the task takes over, it runs each further step, as ``run_step(coroutine.send, value)``.
+    run_step: Callable[[Any, None], Any] | None = None
 
     def begin(self, _value: None) -> object:
         """Run the task's first step: wait for a coroutine, or pass on to the task what the coroutine has yielded."""
@@ -247,12 +249,12 @@ class _TaskBody(msgspec.Struct, eq=False):
             # A task accepts a yielded future only if it has the mark that ``await`` would set.
             mark_as_awaited(self.handoff)
             return self.handoff
-        self.send = coroutine.send
+        self.send = coroutine.send if self.run_step is None else partial(self.run_step, coroutine.send)
         yielded = self.yielded
         self.yielded = None
         if yielded is None and self.handoff is not None:
             # ``asyncio.sleep(0)`` yields None to let the loop run one tick, which has happened during the handoff.
-            return coroutine.send(None)
+            return self.send(None)
         return yielded
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
@@ -261,7 +263,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         if coroutine is None:
             self.send = None
             raise error
-        self.send = coroutine.send
+        self.send = coroutine.send if self.run_step is None else partial(self.run_step, coroutine.send)
         yielded = self.yielded
         self.yielded = None
         if yielded is not None:
@@ -432,8 +434,8 @@ class RunningHandler(msgspec.Struct, eq=False):
     is_refused: bool = False  # The policy no longer allows the request.
     job_work: JobWork | None = None  # This is set if a job waits for a ``DeferredReply``.
     initial_context: contextvars.Context | None = None  # The handler began with these context variables.
-    # A handler has set a context variable or cancelled its task, so the rest of the batch needs another task.
-    has_changed_task: bool = False
+    # A handler was slow, has set a context variable or has cancelled its task, so its coroutine has left the batch.
+    has_stopped_early: bool = False
     agent_id: int = 0  # This is set when the handler suspends.
 
 

@@ -52,6 +52,7 @@ from zmesh.messaging.mailboxes.outcomes import HandlerOutcomes
 from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.running import RunningHandlers
+from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
@@ -80,7 +81,7 @@ class Mailbox:
 
     Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. The
     task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
-    from the backlog through ``reader``.
+    from the backlog through ``reader``. Messages also wait after a call has blocked the event loop: see ``Turns``.
 
     Five loops call the handler: ``_handle_one_way``, ``_handle_requests``, ``_handle_backlog``, ``run_interleaved`` for
     messages that alternate between agents, and ``_start_deferred`` for requests without a task. They repeat some code,
@@ -171,6 +172,7 @@ class Mailbox:
         # Only ``self.backlog`` modifies this queue. The mailbox keeps a reference to read the queue's length quickly.
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
+        self.turns = Turns(handlers.turn_scheduler, self._batches, self._take_turn)
         self.reader = BacklogReader(
             agent_id,
             self.backlog,
@@ -251,18 +253,19 @@ class Mailbox:
         batch.position = self.delivered
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
-        if self._handler is None or self._batches.length > 0 or self._is_saturated:
+        is_held = self.turns.calls_to_watch and self.turns.must_wait()
+        if is_held or self._handler is None or self._batches.length > 0 or self._is_saturated:
             if self._prefetch is not None and batch.priority != self._prefetch.work.batch.priority:
                 self.end_prefetch()
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
-            holding_credit = self.backlog.put(batch)
+            holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
             self.reader.wake()
         else:
             count = batch.left
             holding_credit = self._start(batch)
             if self._batches.length:
-                self.backlog.apply_limit(batch)
+                self.backlog.apply_limit(batch, self._is_limit_relaxed())
             elif self.backlog.held_senders:  # Some senders are under backpressure: tell them that they may send more.
                 self.backlog.passed(batch, count)
             is_busy = self._suspended or self._batches.length
@@ -276,7 +279,7 @@ class Mailbox:
             timers.wake_later(TimerGroup.MESSAGES)
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
-    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
+    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:  # noqa: C901  # This is a hot path.
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
@@ -285,6 +288,7 @@ class Mailbox:
         suspends. The first coroutine handles A, and suspends in B. This method sets its ``call.task``, and starts a
         second coroutine, which handles C. When B's handler returns, the first sees ``call.task``, and leaves its loop.
         A new coroutine also takes over after a handler has *changed its task*: cancelled it, or set a context variable.
+        After a slow call, the rest of the batch waits for the mailbox's next turn.
         """
         starts = 0
         holding_credit = 0
@@ -307,6 +311,8 @@ class Mailbox:
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.skip_expired(batch.messages, batch.deadline, self.clock)
 
+        turns = self.turns
+        turns.check_at = self.clock() + CHECK_INTERVAL_S
         rest_must_wait = False
         while not rest_must_wait:
             call = RunningHandler(batch.reply_to)
@@ -314,18 +320,29 @@ class Mailbox:
             if task is not None:  # A handler has suspended.
                 call.task = task
                 holding_credit += self._track_suspended(batch, call)
+                if not starts:  # Timing the later steps costs a call for each, so a flood has only a sample timed.
+                    task.get_coro().run_step = turns.run_step  # type: ignore[union-attr]  # It is a ``_TaskBody``.
                 starts += 1
-                must_stop = self._is_saturated or (starts == max_starts and self._try_postpone())
+                if self.clock() > turns.check_at:
+                    turns.check()
+                if turns.calls_to_watch:
+                    turns.hold_if_about_to_block()
+                must_stop = self._is_saturated or turns.is_held or (starts == max_starts and self._try_postpone())
                 rest_must_wait = must_stop and not self.closed
-            elif not call.has_changed_task:  # The coroutine has reached the end of the batch.
+            elif not call.has_stopped_early:  # The coroutine has reached the end of the batch.
                 break
+            else:
+                rest_must_wait = turns.is_held and not self.closed
 
         self._starting_batch = None
-        if rest_must_wait:
+        # The inbox takes back the rest of a durable batch by itself.
+        if rest_must_wait and not (batch.is_durable and turns.is_held):
             batch.messages = unfiltered_messages  # The backlog does its own check for expired messages.
             self.backlog.put_back(batch)
         else:
             batch.left = 0
+        if turns.calls_to_watch:
+            turns.count_calls(count - batch.left)
         if self._awaited_outcomes.callbacks:
             self._report_handled(batch, count)
         return holding_credit + batch.left
@@ -356,7 +373,7 @@ class Mailbox:
             self._try_postpone()
 
         while self._batches.length and self._handler is not None:
-            if self._is_saturated or self._is_backlog_scheduled or self.closed:
+            if self._is_saturated or self._is_backlog_scheduled or self.closed or self.turns.is_held:
                 break
             batch = self.backlog.take()
             count = batch.left
@@ -369,6 +386,27 @@ class Mailbox:
             # Subtract the batch from the backlog's size only after ``_start`` has requeued its unstarted messages.
             # Otherwise, a full mailbox would briefly seem to have room, and would tell its senders to continue.
             self.backlog.stop_counting(batch, count)
+
+    def _take_turn(self) -> None:
+        """Continue with the backlog, now that the messages that arrived during a slow call are in it."""
+        self._stalled_since = None
+        if self.drops and self.turns.is_blocking:
+            self.backlog.drop_excess()
+        if not self._is_backlog_scheduled:
+            self._start_backlog()
+        if self.drops and self._is_saturated:
+            self.backlog.drop_excess()
+        self.backlog.notify_ready()
+        if self.load_observer is not None:
+            self.load_observer.handler_ended()
+
+    def _is_limit_relaxed(self) -> bool:
+        """Whether messages may exceed the mailbox's limit, because they wait only for its next turn.
+
+        They would otherwise wait in the socket, so no sender is paused for them. They are dropped only if the handler
+        is known to block, so that a quick one gets a whole burst.
+        """
+        return self.turns.is_held and not self._is_saturated and not (self.drops and self.turns.is_blocking)
 
     # -- suspended handlers and their credit ---------------------------------------------------------------------------
 
@@ -470,6 +508,8 @@ class Mailbox:
             return
         task, context = self._starter.current
         call.initial_context = context.copy()
+        clock = self.clock
+        check_at = self.turns.check_at
         for message in batch.messages:
             try:
                 result = handler(message)
@@ -488,14 +528,19 @@ class Mailbox:
                     batch = await self._handle_backlog(handler, batch, call)
                 self._finish_suspended(batch, call)
                 return
+            if clock() > check_at:
+                if self.turns.check():
+                    break
+                check_at = self.turns.check_at
             # This hot path inlines ``is_unchanged``.
             try:
-                is_task_unchanged = context == call.initial_context and not task.cancelling()
+                if context != call.initial_context or task.cancelling():
+                    break
             except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
-                is_task_unchanged = False
-            if not is_task_unchanged:
-                call.has_changed_task = True
-                return
+                break
+        else:
+            return
+        call.has_stopped_early = True
 
     async def _answer_for_job(self, batch: Batch, call: RunningHandler) -> None:
         with JobWork():  # A job awaits these answers, so even a full Raft store accepts the handler's writes.
@@ -515,10 +560,11 @@ class Mailbox:
         token = DEADLINE.set(deadline) if always_awaitable else None
         task, context = self._starter.current
         call.initial_context = context.copy()
+        turns = self.turns
+        now = clock()
         try:
             for request in batch.messages:
                 request._deadline = deadline
-                now = clock()
                 # Usually, no request of the batch was cancelled, lost or sent stream credit while it waited.
                 is_usual = batch.cancelled is None and not batch.is_requester_lost and batch.stream_states is None
                 # A stream is always checked, because it may ask for an offset at which the handler cannot resume.
@@ -541,20 +587,21 @@ class Mailbox:
                 if call.task is not None:
                     self._finish_suspended(batch, call)
                     return
+                now = clock()
                 # This hot path inlines ``is_unchanged``.
                 try:
                     is_task_unchanged = context == call.initial_context and not task.cancelling()
                 except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
                     is_task_unchanged = False
-                if not is_task_unchanged:
-                    call.has_changed_task = True
+                if (now > turns.check_at and turns.check()) or not is_task_unchanged:
+                    call.has_stopped_early = True
                     break
         finally:
             # Reset ``DEADLINE``, so that later handlers do not inherit it. A handler that has suspended needs no reset,
             # because no other handler will run in its task.
             if token is not None and call.task is None:
                 DEADLINE.reset(token)
-        if message is not None and deadline is not None and self.clock() > deadline:
+        if message is not None and deadline is not None and now > deadline:
             # The last handler overran its deadline. It never suspended, so it could not be cancelled in time.
             self.failures.answered_late()
 
@@ -594,7 +641,7 @@ class Mailbox:
             batch.limit_next_loop_to(message)  # Each message gets its own span.
             with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
                 await handle_batch(batch, call)
-            if call.task is not None or call.has_changed_task:
+            if call.task is not None or call.has_stopped_early:
                 return
 
     def _enter_trace(self, call: RunningHandler, message: ReceivedMessage) -> None:
@@ -612,6 +659,7 @@ class Mailbox:
         call.batch = batch
         backlog = self.backlog
         quota = self._start_quota
+        turns = self.turns
         last_taken_from: Batch | None = None  # ``call.batch`` cannot tell this, because it may be a copy.
         while True:
             waiting = self._batches.peek_if_uniform()
@@ -626,6 +674,10 @@ class Mailbox:
             # These bytes have limits, which this loop does not enforce. ``_start_backlog`` does.
             needs_memory_check = self._link_credit_bytes or self._unmetered_bytes
             if is_over_limit or is_surplus_task or needs_memory_check:
+                break
+            # After a slow call, ``_start`` must take over. A ``batch_handler`` is slow only in its own thread.
+            may_be_slow = self.batch_handler is None and self.clock() > turns.check_at
+            if turns.is_held or (may_be_slow and turns.may_have_blocked()):
                 break
             if call.is_cancelled_by_zmesh or not self._starter.is_reusable(call, self._context):
                 break
@@ -712,8 +764,9 @@ class Mailbox:
     ) -> None:
         """Handle messages for different agents. For speed, this inlines ``deliver`` and ``_handle_one_way``.
 
-        If a handler suspends, the caller must call ``track_interleaved``. The coroutine also stops early in two cases:
+        If a handler suspends, the caller must call ``track_interleaved``. The coroutine also stops early if:
 
+        - A call was slow, so its mailbox must wait for its turn.
         - A message cannot be handled at once. This sets ``call.needs_general_path``.
         - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
           same task, so the change would affect them too.
@@ -723,6 +776,8 @@ class Mailbox:
         task, context = handlers.starter.current
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
         initial_context = context.copy()
+        clock = handlers.clock
+        call.check_at = clock() + CHECK_INTERVAL_S
         for message in messages:
             call.message = message
             mailbox = find_mailbox(message.to_agent)
@@ -731,7 +786,11 @@ class Mailbox:
                 return
             handler = mailbox._handler
             is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held_senders
-            if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
+            if (
+                is_busy
+                or mailbox.turns.calls_to_watch
+                or (node_id, message.from_agent, message.to_agent) not in admitted
+            ):
                 call.needs_general_path = True
                 return
             mailbox.delivered += 1
@@ -758,13 +817,24 @@ class Mailbox:
                 mailbox._finish_suspended(batch, call)
                 return
             mailbox._starting_batch = None
+            if clock() > call.check_at and mailbox._check_interleaved(call):
+                return
             if task.cancelling() or not is_unchanged(context, initial_context):
                 return
 
     def track_interleaved(self, call: InterleavedCall) -> int:
         """Track a handler that has suspended in ``run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
         self._starting_batch = None
+        call.task.get_coro().run_step = self.turns.run_step  # type: ignore[union-attr]  # It is a ``_TaskBody``.
+        self._check_interleaved(call)
         return self._track_suspended(call.batch, call)
+
+    def _check_interleaved(self, call: InterleavedCall) -> bool:
+        """Call ``Turns.check`` with the time that the mailboxes of ``run_interleaved`` share."""
+        self.turns.check_at = call.check_at
+        was_slow = self.turns.check()
+        call.check_at = self.turns.check_at
+        return was_slow
 
     # -- stalled and interrupted handlers ------------------------------------------------------------------------------
 
@@ -974,4 +1044,5 @@ class InterleavedCall(RunningHandler, kw_only=True):
 
     owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
     mailbox: Mailbox | None = None  # This mailbox's handler was called last.
+    check_at: float = 0.0  # See ``Turns``.
     needs_general_path: bool = False  # No handler was called for ``message``, so the caller must deliver it.

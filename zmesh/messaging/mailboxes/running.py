@@ -24,6 +24,7 @@ from zmesh.messaging.mailboxes.handlers import (
     EagerStarter,
     RunningHandler,
 )
+from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 
 
@@ -34,8 +35,11 @@ class RunningHandlers:
     or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
     """
 
-    def __init__(self, starter: EagerStarter, clock: Callable[[], float], timers: Timers) -> None:
+    def __init__(
+        self, starter: EagerStarter, turn_scheduler: TurnScheduler, clock: Callable[[], float], timers: Timers
+    ) -> None:
         self.starter = starter  # It calls the handlers, and owns their tasks.
+        self.turn_scheduler = turn_scheduler
         self.timers = timers
         self.clock = clock
         self.waiting = WaitingBatches()  # These messages are queued in mailboxes, and have no handler yet.

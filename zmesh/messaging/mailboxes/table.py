@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
@@ -24,6 +24,7 @@ from zmesh.messaging.mailboxes.mailbox import (
 )
 from zmesh.messaging.mailboxes.request_control import RequestControl
 from zmesh.messaging.mailboxes.running import RunningHandlers
+from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.enforcer import RefusalCause, explain_refused_message
@@ -57,7 +58,8 @@ class Mailboxes(dict[int, Mailbox]):
         # in a mailbox, and ``in_flight`` those whose handlers are suspended.
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), runtime.clock, runtime.timers)
+        turn_scheduler = TurnScheduler(runtime.loop, runtime.clock, runtime.statistics)
+        self.handlers = RunningHandlers(EagerStarter(runtime.loop), turn_scheduler, runtime.clock, runtime.timers)
         self.request_control = RequestControl(self, self.handlers)
         self._latest_policy_pass: _PolicyPass | None = None
         self._sweep_at = 0.0
@@ -96,11 +98,20 @@ class Mailboxes(dict[int, Mailbox]):
         """Whether any agent has a handler, or is read by another task than ``leaving``."""
         return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
 
-    async def pause_once_blocked(self, limit_s: float) -> None:
-        """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break.
+    async def finish_turns(self, mailboxes: Iterable[Mailbox]) -> None:
+        """Wait until the messages that are queued only because their handler blocks have had their turn.
 
-        The backlog of such handlers is in the sockets, where no mailbox can count it.
+        Had the handler not taken turns, it would have handled them before the caller could run.
         """
+        arrived = {mailbox: mailbox.delivered for mailbox in mailboxes if mailbox.turns.is_held}
+
+        def is_waiting(mailbox: Mailbox) -> bool:
+            return mailbox.turns.is_held and mailbox.is_about_to_start and not _has_started(mailbox, arrived[mailbox])
+
+        await _wait_until(lambda: not any(map(is_waiting, arrived)))
+
+    async def pause_once_blocked(self, limit_s: float) -> None:
+        """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break."""
         clock = self._runtime.clock
         idle_at = clock()
         while clock() < idle_at + limit_s:

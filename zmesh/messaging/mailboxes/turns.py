@@ -1,0 +1,187 @@
+"""Lets handlers that block the event loop take turns with the node's sockets.
+
+A handler is called while its frame is read. If it blocks, later messages collect in the socket, which knows no TTL,
+priority or overflow. So after each slow call, the mailbox is *held*: it starts no handler, and queues what arrives.
+Once the event loop has read the sockets, the mailbox gets its next *turn*, which lasts until a call is slow again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from zmesh.base.statistics import Counters
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, NORMAL, PriorityQueue
+
+# A call is slow if it overruns a check by this long. Checks are equally far apart, so that a quick call needs only one
+# comparison. A call of twice this duration is therefore always slow, and a shorter one than this never is.
+CHECK_INTERVAL_S: Final = 0.001
+# A handler counts as blocking from its second call of ``BLOCKING_S``, until ``RECENT_CALLS`` in a row are quick. One
+# such call proves nothing, because the garbage collector or another process can delay any call.
+BLOCKING_S: Final = 0.005
+RECENT_CALLS: Final = 16
+# The sockets count as read after this many ticks of the event loop in which nothing has arrived. A local sender needs
+# three ticks from its timer to the mailbox.
+QUIET_TICKS: Final = 4
+# If a handler blocks after an ``await``, the next call waits at most this long for it to do so.
+MAX_START_GAP_S: Final = 0.05
+# A simulated node gets its input only when time passes.
+SIMULATED_TICK_S: Final = 1e-6
+
+
+class TurnScheduler:
+    """Gives the held mailboxes of a node their turns, one at a time, and lets the event loop read in between."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float], statistics: Counters) -> None:
+        self.loop = loop
+        self.clock = clock
+        self._statistics = statistics
+        self._tick_s = SIMULATED_TICK_S if getattr(loop, "is_simulated", False) else 0.0
+        # ``_tick`` is scheduled whenever this ordered set is not empty.
+        self.waiting: dict[Turns, None] = {}
+        self._turn_count = 0
+        self._arrivals = 0
+        self._quiet_ticks_left = 0
+        self._read_until = 0.0
+
+    def add(self, turns: Turns) -> None:
+        if not self.waiting:
+            self.loop.call_later(self._tick_s, self._tick)
+        self.waiting[turns] = None
+
+    def read_sockets(self, limit_s: float) -> None:
+        """Delay the next turn until the sockets are empty. ``limit_s`` keeps a flood from starving the handlers."""
+        self._quiet_ticks_left = QUIET_TICKS
+        self._read_until = self.clock() + limit_s
+
+    def _tick(self) -> None:
+        arrivals = self._statistics.frames_received + self._statistics.messages_delivered
+        if arrivals == self._arrivals or self.clock() > self._read_until:
+            self._quiet_ticks_left -= 1
+        self._arrivals = arrivals
+        if self._quiet_ticks_left > 0:
+            self.loop.call_later(self._tick_s, self._tick)
+            return
+
+        self._turn_count += 1
+        turns = next(iter(self.waiting))
+        if self._turn_count % FAIRNESS_INTERVAL:
+            turns = max(self.waiting, key=Turns.urgency)
+        del self.waiting[turns]
+        if self.waiting:
+            self.loop.call_later(self._tick_s, self._tick)
+        turns.begin()
+
+
+class Turns:
+    """Times the calls of one mailbox's handler, and holds the mailbox after a slow one.
+
+    The mailbox sets ``check_at`` before it calls the handler, and calls ``check`` when a call ends after that time.
+
+    A handler may also block after an ``await``. ``run_step`` times those later steps. Such calls are started one by
+    one, because a call that has begun can no longer expire or be overtaken.
+    """
+
+    def __init__(self, scheduler: TurnScheduler, queue: PriorityQueue[Batch], on_turn: Callable[[], None]) -> None:
+        self._scheduler = scheduler
+        self._clock = scheduler.clock
+        self._queue = queue
+        self._on_turn = on_turn
+        self.check_at = 0.0
+        self.is_held = False
+        self.is_blocking = False
+        # After this many further calls, the last slow one is forgotten. It is never 0 while the mailbox is held.
+        self.calls_to_watch = 0
+        self._has_blocked = False
+        self._is_in_later_step = False
+        self._start_gap_s = 0.0
+        self._gap_timer: asyncio.TimerHandle | None = None
+
+    # -- timing calls --------------------------------------------------------------------------------------------------
+
+    def check(self) -> bool:
+        """Return whether the call that has just returned or suspended was slow. If so, the mailbox is now held."""
+        now = self._clock()
+        elapsed_s = now - self.check_at + CHECK_INTERVAL_S
+        self.check_at = now + CHECK_INTERVAL_S
+        if elapsed_s < 2 * CHECK_INTERVAL_S:
+            return False
+        if elapsed_s >= BLOCKING_S:
+            self.is_blocking = self._has_blocked
+            self._has_blocked = True
+            if self._is_in_later_step:
+                self._start_gap_s = min(elapsed_s, MAX_START_GAP_S)
+        self.calls_to_watch = RECENT_CALLS
+        self._scheduler.read_sockets(elapsed_s)
+        self._wait_for_turn()
+        return True
+
+    def may_have_blocked(self) -> bool:
+        """Like ``check``, for a call that has suspended earlier. Unless its step was timed, it may only have waited."""
+        if self._is_in_later_step:
+            return self.check()
+        now = self._clock()
+        is_late = now > self.check_at + CHECK_INTERVAL_S
+        self.check_at = now + CHECK_INTERVAL_S
+        return is_late
+
+    def run_step(self, send: Callable[[None], Any], value: None) -> Any:
+        """Resume a suspended handler with its coroutine's ``send``, and time that step."""
+        self.check_at = self._clock() + CHECK_INTERVAL_S
+        self._is_in_later_step = True
+        try:
+            return send(value)
+        except StopIteration:
+            if self._gap_timer is not None:
+                self._wait_for_turn()
+            raise
+        finally:
+            if self._clock() > self.check_at:
+                self.check()
+            self._is_in_later_step = False
+
+    def count_calls(self, count: int) -> None:
+        """Count a run of calls. If the mailbox is held, the last of them was slow."""
+        if self.is_held:
+            if count > RECENT_CALLS:
+                self.is_blocking = False
+            return
+        self.calls_to_watch = max(0, self.calls_to_watch - count)
+        if not self.calls_to_watch:
+            self.is_blocking = self._has_blocked = False
+            self._start_gap_s = 0.0
+
+    # -- waiting for a turn --------------------------------------------------------------------------------------------
+
+    def hold_if_about_to_block(self) -> None:
+        """Hold the mailbox until the call that has just suspended blocks or ends, if recent calls have blocked so."""
+        if self._start_gap_s and not self.is_held:
+            self.count_calls(1)
+            if self.calls_to_watch:
+                self.is_held = True
+                self._gap_timer = self._scheduler.loop.call_later(self._start_gap_s, self._wait_for_turn)
+            if not self.is_blocking:
+                self._start_gap_s = 0.0
+
+    def must_wait(self) -> bool:
+        """Whether a handler that was slow recently must wait. It may not overtake the node's other slow handlers."""
+        if self._scheduler.waiting and not self.is_held:
+            self._wait_for_turn()
+        return self.is_held
+
+    def _wait_for_turn(self) -> None:
+        if self._gap_timer is not None:
+            self._gap_timer.cancel()
+            self._gap_timer = None
+        self.is_held = True
+        self._scheduler.add(self)
+
+    def urgency(self) -> int:
+        """The highest waiting priority. Those up to ``NORMAL`` count as equal, so that their mailboxes alternate."""
+        return max(NORMAL, next((batch.priority for batch in self._queue), NORMAL))
+
+    def begin(self) -> None:
+        self.is_held = False
+        self._on_turn()
