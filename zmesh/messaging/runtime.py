@@ -18,6 +18,7 @@ from zmesh.base.records import RecentAgents
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.messaging.losses import Losses
+from zmesh.messaging.socket_waits import MIN_STALL_S, SocketWaits
 from zmesh.messaging.tracing import Tracing
 from zmesh.registry.registrations import OwnRegistrations
 from zmesh.security.crypto.sealing import Sealer
@@ -92,7 +93,8 @@ class NodeRuntime:
             lambda name, error: self.tasks.failed(name, error, ", and will be restarted"),
             idle_interval_s,
         )
-        self.timers.on_fire.append(lambda _now, late_s: self.loop_delays.add(late_s))
+        self.socket_waits = SocketWaits(loop, self.clock, self.timers)
+        self.timers.on_fire.append(self._record_delay)
 
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
@@ -122,6 +124,11 @@ class NodeRuntime:
         self.timers.add(self._check_for_tracer)
         self.timers.start()
 
+    def _record_delay(self, now: float, late_s: float) -> None:
+        self.loop_delays.add(late_s)
+        if late_s >= MIN_STALL_S:
+            self.socket_waits.record_stall(now, late_s)
+
     def _check_for_tracer(self, now: float) -> float:
         """Poll for a tracer provider, because OpenTelemetry does not announce one. Returns when to poll again.
 
@@ -140,6 +147,7 @@ class NodeRuntime:
         """Cancel the background work."""
         await self.tasks.close()
         self.timers.close()
+        self.socket_waits.close()
         for callback in self.on_close:
             callback()
 

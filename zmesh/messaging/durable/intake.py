@@ -34,6 +34,7 @@ class PendingBatch(NamedTuple):
     held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
     waits_until: float = inf  # Its own TTLs, or those of later batches, end that wait at this time.
     certificate: bytes = b""  # The node had this certificate when the batch arrived.
+    age_s: float = 0.0  # It was this old when it was read from the socket.
 
 
 class PendingBatches:
@@ -118,7 +119,9 @@ class BatchIntake:
         if refused is None or batch.journal_id in self._awaiting_moves:
             self._await_move(arrived)
         else:
-            waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
+            waited_s = arrived.age_s
+            if arrived.held_since is not None:
+                waited_s += self._runtime.clock() - arrived.held_since
             refused = [*refused, *self._absent_receivers(arrived.node_id, batch)]
             inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s, arrived.certificate)
 

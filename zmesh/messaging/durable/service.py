@@ -407,7 +407,9 @@ class DurableMessages:
                 self._runtime.tasks.spawn(self._receive_forwarded(link, batch, release))
             else:
                 certificate = self._runtime.access.standing.admitted_certificate_of(node_id)
-                self._receive_batch(PendingBatch(node_id, batch, release, credit_window, certificate=certificate))
+                age_s = self._runtime.socket_waits.link_frame_age_ms / 1000
+                pending = PendingBatch(node_id, batch, release, credit_window, certificate=certificate, age_s=age_s)
+                self._receive_batch(pending)
         return len(batches)
 
     def _receive_own_batch(self, batch: DurableBatch) -> None:

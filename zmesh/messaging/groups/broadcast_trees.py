@@ -235,8 +235,10 @@ class BroadcastTrees:
             self._add_neighbour(now, sender, sends_greeting=not was_greeted)
         if sender not in self._neighbours:
             return
-        if isinstance(message, Gossip) and not self._verify_or_postpone(message.frame, sender):
-            return
+        if isinstance(message, Gossip):
+            if not self._verify_or_postpone(message.frame, sender):
+                return
+            message.frame.data.arrived_at = now - self._runtime.socket_waits.link_frame_age_ms / 1000
         if self._is_dormant or self.machine.is_new:
             self._learn_when_broadcasts_began(now, message)
         self._apply(self.machine.receive(now, sender, message))
@@ -319,6 +321,7 @@ class BroadcastTrees:
         published = PublishedMessages(
             topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
         )
+        published.published_at = data.arrived_at
         origin = self._origin_of(frame.origin, frame.incarnation)
         credit_window = LocalDeliveryCredit(origin, credit, self._runtime.window_bytes // LARGE_BACKLOG_DIVISOR)
         unhandled_bytes = self._local_agents.deliver(BROADCAST_TOPIC, origin, published, credit_window)

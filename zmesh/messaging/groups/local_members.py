@@ -42,6 +42,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.received import PRIORITIES, message_ids, messages_with_options, of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime, unsealed
+from zmesh.messaging.socket_waits import SHORT_TTL_MS
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
 from zmesh.security.policy.rules import Act
@@ -115,8 +116,8 @@ class PublishedMessages(Struct, gc=False):
     # Only a frame with a single message can have options.
     options: BroadcastOptions | None = None
     priority: int = NORMAL
-    # A retransmitted broadcast has used up this much of its TTL.
-    age_ms: int = 0
+    # The TTL of another node's broadcast began at this time of the local clock.
+    published_at: float | None = None
 
     @property
     def is_durable(self) -> bool:
@@ -674,7 +675,10 @@ class LocalMembers:
             batch.messages = messages_with_options(batch.messages, options)
             batch.priority = options.priority
             if options.ttl_ms:
-                batch.deadline = self._clock() + (options.ttl_ms - frame.age_ms) / 1000
+                published_at = self._clock() if frame.published_at is None else frame.published_at
+                batch.deadline = published_at + options.ttl_ms / 1000
+                if options.ttl_ms < SHORT_TTL_MS and frame.published_at is not None:
+                    self._runtime.socket_waits.watch(options.ttl_ms)
         if frame.priority != NORMAL:
             batch.messages = with_priority(batch.messages, frame.priority)
             batch.priority = frame.priority

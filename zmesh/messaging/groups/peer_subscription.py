@@ -51,6 +51,7 @@ from zmesh.messaging.protocol.replay import ReplayMachine, ReplayPage, RetainedM
 from zmesh.messaging.protocol.topic_subscriber import TopicSubscriber
 from zmesh.messaging.received import from_origin
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.socket_waits import SenderLag
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress, SubscribeSocket
 
@@ -146,6 +147,7 @@ class PeerSubscription:
         # -- what the owner records about this peer
         # ``arrivals.socket`` and ``arrivals.link`` describe the last frame that came by each of the two paths.
         self.arrivals = FrameArrivals()
+        self.socket_lag = SenderLag()
         self.last_frame_at = -inf
         self.agents_version = 0  # No frame of the peer has stated a higher one.
         # Until this time, the peer's frames get prompt reports, because the peer has asked for an acknowledgement.

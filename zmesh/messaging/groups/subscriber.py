@@ -188,6 +188,17 @@ class Subscriptions:
         now = self._runtime.clock()
         path.published_at_ms = frame.timestamp
         path.arrived_at = now
+
+        # A TTL also runs while the frame waits in this node's socket.
+        if path is peer.arrivals.socket:
+            sender = peer.socket_lag
+            lag = now - frame.timestamp / 1000
+            if sender.lowest <= lag <= sender.highest:
+                sender.confirmed_at = now
+            else:
+                frame.age_ms += self._runtime.socket_waits.measure(sender, now, lag)
+        elif path is peer.arrivals.link:
+            frame.age_ms += self._runtime.socket_waits.link_frame_age_ms
         first_group = record_groups[0]
         is_postponed = self._unregistered_senders.postpone(now, feed.origin, record_groups)
         if is_postponed:
@@ -203,8 +214,10 @@ class Subscriptions:
         else:
             count = sum(len(record_group.payloads) for record_group in record_groups)
         published = PublishedMessages(
-            record_groups, frame.first, frame.timestamp, size, frame.options, first_group.priority, frame.age_ms
+            record_groups, frame.first, frame.timestamp, size, frame.options, first_group.priority
         )
+        if frame.options is not None:
+            published.published_at = now - frame.age_ms / 1000
 
         # A long run of frames keeps the report timers from firing. Tell the publishers that this node is only busy.
         # ``due_at`` is infinite at the start of a run, because each report timer resets it.
@@ -383,6 +396,8 @@ class Subscriptions:
             self._conflating_subscribers.renew(peer.node_id)
             self._conflating_subscribers.ask_retained(peer.node_id, control.topic)
         peer.mark_confirmed(feed)
+        # The first published frame may already have to wait, so the link provides the usual lag until then.
+        peer.socket_lag.begin_with(self._links.link_to_node(peer.node_id).inbound.lag)
 
         has_missed_messages = control.position > (feed.subscriber.expected or 0)
         if not has_missed_messages:

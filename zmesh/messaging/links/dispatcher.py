@@ -41,6 +41,7 @@ from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup, TopicCont
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.received import of_own_traces, of_trace, queued_messages, received_messages, stream_messages
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.socket_waits import SHORT_TTL_MS
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SessionKeyCache
@@ -151,7 +152,7 @@ class RecordDispatcher:
         self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
         return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
 
-    def _deliver_to_agent(
+    def _deliver_to_agent(  # noqa: C901  # Splitting this hot path would add calls.
         self,
         outbox: Outbox,
         record_group: RecordGroup,
@@ -190,7 +191,11 @@ class RecordDispatcher:
         else:
             messages = received_messages(record_group, first, timestamp, origin)
         reply_to = outbox if kind is REQUEST or kind is STREAM else None
-        deadline = self._clock() + record_group.ttl_ms / 1000 if record_group.ttl_ms else None
+        deadline = None
+        if ttl_ms := record_group.ttl_ms:
+            deadline = self._clock() + ttl_ms / 1000
+            if ttl_ms < SHORT_TTL_MS and origin.node_id != self._runtime.node_id:
+                self._runtime.socket_waits.watch(ttl_ms)
         end = first + length
         batch = Batch(
             messages,

@@ -46,6 +46,7 @@ from zmesh.messaging.protocol.session import (
     Verdict,
 )
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.socket_waits import SenderLag
 
 HIGH: Final = int(MessagePriority.HIGH)
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
@@ -97,6 +98,7 @@ class InboundSession:
         "_table",
         "has_lone_frame",
         "is_over",
+        "lag",
         "number",
         "reassembly",
         "state",
@@ -116,6 +118,7 @@ class InboundSession:
         # This state machine tracks the next expected number, the credit, and when to acknowledge.
         self.state = ReceiveSession(runtime.window_bytes)
         self.reassembly = Reassembly(runtime.max_message_bytes)
+        self.lag = SenderLag()
         self._pinned_bundles: list[weakref.ref[object]] = []
         # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
         self._shares_acks_until = -inf
@@ -207,9 +210,8 @@ class InboundSession:
             if is_large:
                 # A large frame can mix tiny and huge records, so the average of this group is a better estimate.
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
-            # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
-            if record_group.ttl_ms and record_group.kind not in ANSWER_KINDS:
+            # Drop expired records. A record's age is that of its frame plus the time spent in this loop.
+            if record_group.ttl_ms:
                 age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
                 if age_ms and not self.reduce_ttl_or_drop(age_ms, record_group, first, outbox):
                     continue
@@ -222,7 +224,8 @@ class InboundSession:
         Records whose TTL is used up are recorded as lost.
         """
         ttl_ms = record_group.ttl_ms
-        if not ttl_ms:  # The records never expire.
+        # Replies have no TTL: they reuse the field to report the replying agent's load.
+        if not ttl_ms or record_group.kind in ANSWER_KINDS:
             return True
         if age_ms < ttl_ms:
             record_group.ttl_ms = ttl_ms - age_ms

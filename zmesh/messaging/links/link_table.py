@@ -67,6 +67,7 @@ class LinkTable:
         """``find(node_id)`` starts a lookup of a node's address. The result arrives later, in a ``set_peer`` call."""
         self.runtime = runtime
         self._timers = runtime.timers
+        self._socket_waits = runtime.socket_waits
         self.dispatcher = dispatcher
         self.statistics = runtime.statistics
         self.idle_link_s = idle_link_s
@@ -274,6 +275,15 @@ class LinkTable:
         if recent is not None and frame.first == link.received_below:
             self.runtime.on_agents_version(link.node_id, recent.incarnation, recent.version, recent)
         now = self.runtime.clock()
+
+        # A frame that has waited in this node's socket is older than its sender has stated.
+        sender = link.inbound.lag
+        lag = now - (frame.timestamp + frame.age_ms) / 1000
+        if sender.lowest <= lag <= sender.highest:
+            sender.confirmed_at = now
+        else:
+            frame.age_ms += self._socket_waits.measure(sender, now, lag)
+        self._socket_waits.link_frame_age_ms = frame.age_ms
         try:
             is_settled = link.receive(now, frame, size, attachment)
         except ProtocolViolation as violation:

@@ -44,12 +44,14 @@ class SignedFrame(Struct):
     """A broadcast frame, with the signature of the node that has published it (its origin).
 
     ``published`` is the signed data: the topic, followed by the encoded frame. ``topic_frame`` is the decoded frame. On
-    the origin itself, the frame may still be unsigned, and ``topic_frame`` is None.
+    the origin itself, the frame may still be unsigned, and ``topic_frame`` is None. A TTL counts from
+    ``arrived_at``, when the frame reached this node's socket.
     """
 
     published: bytes
     signature: bytes
     topic_frame: VersionedTopicFrame | None
+    arrived_at: float | None = None
 
 
 class _Gossip(Struct, array_like=True, frozen=True, tag=0):
