@@ -112,6 +112,8 @@ def test_an_empty_line_is_none(line: str) -> None:
     ("line", "text"),
     [
         ("membes", "unknown command 'membes'; did you mean 'members'?"),
+        ("clear", "unknown command 'clear' (known: admit, agents, "),
+        ("remove", "unknown command 'remove' (known: admit, agents, "),
         ("xyzzy", "unknown command 'xyzzy' (known: admit, agents, "),
         ("send", "usage: send TO TEXT"),
         ("send 9", "usage: send TO TEXT"),

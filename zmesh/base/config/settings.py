@@ -573,10 +573,13 @@ def _split_toml_error(message: str, text: str) -> tuple[str, int]:
     return description, int(line)
 
 
-def nearest(word: str, known: Collection[str]) -> str:
-    """Return a hint for an error message: the known word closest to ``word``, or all known words if none is close."""
+def nearest(word: str, known: Collection[str], similarity: float = 0.6) -> str:
+    """Return a hint for an error message: the known word closest to ``word``, or all known words if none is close.
+
+    A word is close if it has at least this ``similarity``, as ``difflib`` measures it.
+    """
     # The import is deferred, because only error messages need it.
     import difflib
 
-    close = difflib.get_close_matches(str(word), list(known), n=1)
+    close = difflib.get_close_matches(str(word), list(known), n=1, cutoff=similarity)
     return f"; did you mean {close[0]!r}?" if close else f" (known: {', '.join(sorted(known))})"
