@@ -7,7 +7,6 @@ executes it, or it joins the mesh as a short-lived client (``context.is_client``
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -22,7 +21,7 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext, is_unheard, table_reports
-from zmesh.tools.framework.options import LIST_ALL, SWITCH, Argument, Reports, keystore_of, network_command, parse_as
+from zmesh.tools.framework.options import LIST_ALL, SWITCH, Argument, Reports, network_command, parse_as
 from zmesh.tools.framework.output import (
     MAX_LISTED,
     MINORITY,
@@ -113,24 +112,13 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
     """
     problems = list(context.network.problems())
     if context.is_client:
-        local_node = await _find_local_node(context)
-        if local_node is not None:
+        local_nodes = await context.other_local_nodes()
+        if local_nodes:
             timeout_s = max(LOCAL_ANSWER_S, context.network.config.effective_timings.least_wait_s)
             with suppress(NetworkError):
-                activity = await context.network.activity(local_node, timeout_s)
+                activity = await context.network.activity(local_nodes[0], timeout_s)
                 problems += activity.problems or ()
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
-
-
-async def _find_local_node(context: CommandContext) -> str | None:
-    """The name of another active node on this machine that is not a client."""
-    network = context.network
-    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
-    local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
-    for node in network.registry.nodes(NodeStatus.ACTIVE):
-        if node.node_id in local and not (node.is_self or node.is_client):
-            return node.node_id
-    return None
 
 
 def _with_unreachable(nodes: list[NodeInfo], path_problems: dict[str, str]) -> list[NodeInfo]:
@@ -292,6 +280,10 @@ async def maintenance(context: CommandContext, is_on: bool) -> Reports:
 )
 async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
     if node is None and context.is_client:
+        await context.wait_for_sync()
+        local_nodes = await context.other_local_nodes()
+        if local_nodes:
+            raise UsageError(f"name the node to drain: this machine runs {', '.join(local_nodes)}")
         raise UsageError(
             describe_unresponsive_node(context.config)
             or "no node of the mesh is running on this machine: name the node to drain"

@@ -21,6 +21,7 @@ from zmesh.base.model import ECHO, AgentNode, Capability, NodeInfo, NodeStatus, 
 from zmesh.errors import UnknownAgent
 from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.options import keystore_of
 from zmesh.tools.framework.output import table
 
 if TYPE_CHECKING:
@@ -192,6 +193,14 @@ class CommandContext:
         if isinstance(to, Capability):
             return named_nodes.is_offered(self.network.registry, to.name, to.node)
         return self.network.registry.agent(to) is not None
+
+    async def other_local_nodes(self) -> list[str]:
+        """The names of the active nodes on this machine, such as those of programs, apart from this one and clients."""
+        network = self.network
+        keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+        local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
+        others = (node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client))
+        return [node.node_id for node in others if node.node_id in local]
 
     def did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""

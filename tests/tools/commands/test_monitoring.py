@@ -93,6 +93,21 @@ def test_a_report_says_much_and_no_secret(home: Path) -> None:
     assert not {"join", "strong", "discover"} & report["config"].keys(), "they may have passwords"
 
 
-def test_without_a_running_node_there_is_nothing_to_watch(home: Path) -> None:
-    ended = run_via_node("top", "--log-level", "info", home=home)  # this joins by itself
-    assert (ended.returncode, b"no node of the mesh is running on this machine" in ended.stderr) == (2, True)
+def test_a_command_that_joins_by_itself_finds_the_nodes_of_its_machine(home: Path) -> None:
+    """That is how a command runs beside programs, whose nodes execute no commands."""
+    joining = ("--log-level", "warning")
+    run_via_node("send", "fail", "this", home=home)
+    assert json.loads(run_via_node("losses", "--json", *joining, home=home).stdout)["cause"] == "handler_error"
+    assert "lost/s" in json.loads(run_via_node("top", "--count", "1", "--json", *joining, home=home).stdout)
+    drained = run_via_node("drain", *joining, home=home)
+    assert (drained.returncode, b"this machine runs desk, desk/2" in drained.stderr) == (2, True)
+
+
+def test_without_a_running_node_there_is_nothing_to_watch(home: Path, tmp_path: Path) -> None:
+    lamp = tmp_path / "lamp"
+    invitation = json.loads(run_via_node("invite", "--json", home=home).stdout)["join"]
+    with node_here(lamp, "--name", "lamp", "--join", invitation) as node:
+        node.event("node_joined")
+    for name in ("top", "losses"):
+        ended = run_via_node(name, home=lamp)
+        assert (ended.returncode, b"no node of the mesh is running on this machine" in ended.stderr) == (2, True)
