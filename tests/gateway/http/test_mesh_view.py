@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from contextlib import aclosing
 from pathlib import Path
 
 import jsonschema
@@ -120,3 +121,25 @@ async def test_a_gateway_collects_the_history_before_anybody_reads_it(tmp_path: 
             await b.leave_network()
             (history,) = await a.function_history()
         assert sum(history.finished) == 1
+
+
+@in_loop
+async def test_an_admitted_machine_is_offline_while_it_runs_no_node(tmp_path: Path) -> None:
+    async def snapshot():
+        async with aclosing(MeshSampler(desk).views()) as views:
+            return await anext(views)
+
+    async with Mesh(tmp_path / "desk") as mesh, Mesh(tmp_path / "lamp") as other:
+        desk = await mesh.node("desk")
+        lamp = await other.node("lamp", join=desk.invite())
+        await until(lambda: len(desk.registry.nodes()) == 2, "lamp has joined")
+        assert (await snapshot()).offline_machines == []
+
+        await lamp.leave_network()
+        await until(lambda: all(node.has_left or node.is_self for node in desk.registry.nodes()), "lamp has left")
+        view = await snapshot()
+        assert view.offline_machines == ["lamp"]
+        assert view.without_details().offline_machines == ["(name withheld)"]
+
+        await desk.forget("lamp")
+        assert (await snapshot()).offline_machines == []

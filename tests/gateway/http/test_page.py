@@ -291,6 +291,22 @@ def test_200_nodes_fit_one_screen_by_machine_without_those_that_have_departed(se
         expect(page.locator("#node-list tr.member")).to_have_count(8)
 
 
+def test_an_offline_machine_and_a_store_node_are_explained(served: Served) -> None:
+    large = snapshot_of_200_nodes()
+    first = large.nodes[0]
+    store = replace(first, info=replace(first.info, node_id="host-1/store"))
+    snapshot = replace(large, nodes=[first, store], offline_machines=["lamp"])
+    event = b"event: mesh\ndata: " + msgspec.json.encode(snapshot) + b"\n\n"
+    with opened(served.browser) as page:
+        page.route("**/v1/live", lambda route: route.fulfill(body=event))
+        page.goto(f"{served.url}/#{served.token}")
+        expect(page.locator("#summary")).to_have_text("2 nodes, 0 agents: 1 machine offline")
+        explanations = re.compile(r"Offline: lamp\..* MACHINE/store runs that machine's replica of the Raft store")
+        expect(page.locator("#map-note")).to_contain_text(explanations)
+        open_view(page, "Nodes")
+        expect(page.locator("#node-note")).to_contain_text(explanations)
+
+
 def test_all_that_the_command_prints_can_be_pasted(served: Served, window: Page) -> None:
     page = visit(window, served.url)
     made = run("zmesh", "token", home=served.home)

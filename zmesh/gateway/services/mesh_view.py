@@ -35,6 +35,7 @@ from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 from zmesh.gateway.services.functions import FUNCTION_KEY
 from zmesh.node.network import node_of
+from zmesh.security import Machine
 
 INTERVAL_S: Final = 1.0
 # Each node has this long to answer.
@@ -127,6 +128,8 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     functions: dict[str, list[str]] = {}
     # Asking all nodes takes this long, so rates and problems may be this old.
     round_s: float = INTERVAL_S
+    # These machines are admitted, but run no node.
+    offline_machines: list[str] = []
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
@@ -139,7 +142,8 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
         agents = [replace(agent, errors=[]) for agent in self.agents]
         # One entry shows that jobs are stuck. Without their texts, further entries would add little.
         jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
-        return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs)
+        offline = ["(name withheld)"] * len(self.offline_machines)
+        return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs, offline_machines=offline)
 
 
 class _Sample(NamedTuple):
@@ -182,6 +186,10 @@ class MeshSampler:
         self._job_problems: list[Incident] | None = None
         self._counted_at = 0.0
 
+        # The other machines that should be running, and when that list was read from the disk.
+        self._admitted: list[Machine] = []
+        self._admitted_at = -inf
+
         # The number of open dashboards.
         self._watchers = 0
 
@@ -218,6 +226,9 @@ class MeshSampler:
 
     async def _sample_mesh(self) -> LiveMesh:
         network = self._network
+        if monotonic() > self._admitted_at + RECENT_S:
+            self._admitted = await node_of(network).propagation.expected()
+            self._admitted_at = monotonic()
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
         # Asking all other nodes once takes this many samples.
@@ -243,6 +254,7 @@ class MeshSampler:
             jobs_without_worker=jobs,
             functions=_nodes_by_function(agents),
             round_s=polls_per_round * INTERVAL_S,
+            offline_machines=_offline_machines(self._admitted, nodes),
         )
 
     def _next_to_poll(self, present: list[str]) -> list[str]:
@@ -349,6 +361,14 @@ class MeshSampler:
             sample = self._samples.get(agent.node_id)
             found.append(live if sample is None else _with_failures(live, sample.activity, failed))
         return found
+
+
+def _offline_machines(admitted: list[Machine], nodes: list[NodeInfo]) -> list[str]:
+    """The machines that have no node in the mesh. A node that is cut off counts, because the page shows it as such."""
+    shown = {node.node_id.partition("/")[0] for node in nodes if not node.has_left}
+    # If an entry is only an additional name of a machine, ``home`` is that machine's main name.
+    main_names = {machine.name: machine.home or machine.name for machine in admitted}
+    return sorted(set(main_names.values()) - {main_names.get(name, name) for name in shown})
 
 
 def _nodes_by_function(agents: list[AgentNode]) -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ import { functionHref } from "./routes.js";
 import { clock, plural } from "./tables.js";
 
 const CRASH_SHOWN_MS = 60_000;
+const MAX_NAMES = 10;
 const MAX_PROBLEMS = 20; // in a longer list, problems of the same kind are merged
 
 export const STATE_NAMES = {
@@ -137,8 +138,8 @@ function merged(problems, isLarge) {
   }));
 }
 
-/** Empty only if every node was asked, has responded, and has no problem, and no job lacks a worker. */
-export function concernsOf({ nodes, problems, status, jobs_without_worker: jobs }) {
+/** Empty only if every node has responded without a problem, no machine is off, and no job lacks a worker. */
+export function concernsOf({ nodes, problems, status, jobs_without_worker: jobs, offline_machines: offline }) {
   const inState = (state) => nodes.filter(({ info }) => info.status === state);
   const unwell = inState("active")
     .flatMap((node) => node.agents)
@@ -148,11 +149,23 @@ export function concernsOf({ nodes, problems, status, jobs_without_worker: jobs 
     ...["inactive", "disconnected", "maintenance"].map(
       (state) => inState(state).length && `${inState(state).length} ${STATE_NAMES[state]}`,
     ),
+    offline.length && `${plural(offline.length, "machine")} offline`,
     problems.length && plural(problems.length, "problem"),
     unwell && `${unwell} ${unwell === 1 ? "agent fails its" : "agents fail their"} health check`,
     unchecked && `${unchecked} not checked`,
     status.has_majority === false ? "Raft store unavailable" : !jobs && "jobs not checked",
   ].filter(Boolean);
+}
+
+/** The sentences that explain the machines and nodes that users have not started, or cannot see. */
+export function explanationsOf({ nodes, offline_machines: offline }) {
+  const more = offline.length > MAX_NAMES ? ` and ${offline.length - MAX_NAMES} more` : "";
+  return [
+    offline.length &&
+      `Offline: ${offline.slice(0, MAX_NAMES).join(", ")}${more}. Remove a retired machine with "zmesh forget".`,
+    nodes.some(({ name }) => name.endsWith("/store")) &&
+      "A node MACHINE/store runs that machine's replica of the Raft store, and no agents.",
+  ];
 }
 
 /** The warning about a partition or a lost quorum; otherwise "". */
@@ -163,10 +176,10 @@ export function partitionWarning({ node_id, status: { missing, has_majority: has
       : "";
   const since = clock(Math.min(...missing.map((each) => each.since_ms)));
   const names = missing
-    .slice(0, 10)
+    .slice(0, MAX_NAMES)
     .map((each) => each.node_id)
     .join(", ");
-  const more = missing.length > 10 ? ` and ${missing.length - 10} more` : "";
+  const more = missing.length > MAX_NAMES ? ` and ${missing.length - MAX_NAMES} more` : "";
   const strong = {
     true: " The Raft store (jobs, strong keys and locks) is available on this side of the partition.",
     false: " The Raft store (jobs, strong keys and locks) is only available on the other side of the partition.",

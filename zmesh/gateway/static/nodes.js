@@ -2,7 +2,7 @@
 
 import { sparkline } from "./charts.js";
 import { $, byIndex, write, writeFacts, writeOrHide } from "./elements.js";
-import { STATE_NAMES, agentLink, agentName, compareNames, groupBy, problemsOn, sum } from "./mesh.js";
+import { STATE_NAMES, agentLink, agentName, compareNames, explanationsOf, groupBy, problemsOn, sum } from "./mesh.js";
 import { href, nodeHref } from "./routes.js";
 import {
   MAX_ROWS,
@@ -98,7 +98,11 @@ export const nodeList = {
     );
     write($("nodes-title"), filters.machine ? `Nodes of ${filters.machine}` : "Nodes");
     fill($("node-list"), rows.slice(0, MAX_ROWS), (row) => row.address, NODE_COLUMNS, "No node matches.");
-    const notes = [truncation(rows.length, "row"), !isExpanded && "Select a machine to see all of its nodes."];
+    const notes = [
+      truncation(rows.length, "row"),
+      !isExpanded && "Select a machine to see all of its nodes.",
+      ...explanationsOf(mesh),
+    ];
     writeOrHide($("node-note"), notes.filter(Boolean).join(" "));
 
     const departed = mesh.departed

@@ -3,7 +3,7 @@
 import { $, element, reconcile, set, write, writeFacts, writeLinks } from "./elements.js";
 import { fillFunctions, summariesOf } from "./functions.js";
 import { read } from "./gateway.js";
-import { STATE_NAMES, compareNames, machineOf, sum } from "./mesh.js";
+import { STATE_NAMES, compareNames, explanationsOf, machineOf, sum } from "./mesh.js";
 import { fillProblems, lostInLastMinute } from "./nodes.js";
 import { href, nodeHref } from "./routes.js";
 import { amount, known, milliseconds, plural } from "./tables.js";
@@ -78,6 +78,7 @@ function drawMap(mesh) {
   const notes = [
     `${plural(mesh.nodes.length, "node")} on ${plural(mesh.machines.length, "machine")}.`,
     first.length < mesh.machines.length && `Showing ${first.length}, unhealthy ones first: search the others under Nodes.`,
+    ...explanationsOf(mesh),
     !areNamed && "Each square is a node.",
     lines.some((line) => line.kind === "traffic") && "Lines show traffic.",
     lines.some((line) => line.kind === "relay") && "A dashed line leads to a relay.",
