@@ -169,8 +169,8 @@ class CloneClientMachine(PatternMachine[bool]):
     There are three sockets per server: one loads snapshots, one receives the numbered *updates* that the server
     publishes, and one sends this client's *changes*. A change enters the replica only when the server sends it back.
 
-    Updates that arrive during a snapshot are put aside. For example, updates 7 and 8 arrive, and then the snapshot ends
-    with number 7. The client installs the snapshot, skips update 7, and applies update 8.
+    Updates that arrive during a snapshot are applied to the old replica, and also put aside. For example, updates 7 and
+    8 arrive, and then the snapshot ends with number 7. The client installs the snapshot together with update 8.
 
     The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. It wakes the
     user's code with ``DeliverItem(True)`` when a call completes, or when ``changed`` gets its first key.
@@ -211,6 +211,10 @@ class CloneClientMachine(PatternMachine[bool]):
         self._snapshot: dict[bytes, Update] = {}
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
         self._load_began_at = 0.0
+        self._may_lack_updates = False  # True from a loss of updates until the snapshot that repairs it.
+        self._is_snapshot_outdated = False  # True if updates were lost after the arriving snapshot was taken.
+        self._is_server_alive = False  # False from a silence until a server is heard again.
+        self._other_heard_at = -math.inf  # The server that this client does not follow last published at this time.
 
         # ``handle_timeout`` acts on these deadlines.
         self._repeat_request_at = 0.0  # Repeat an unanswered snapshot request.
@@ -224,6 +228,10 @@ class CloneClientMachine(PatternMachine[bool]):
         self.state = STATES.first
         self.is_complete = False
         return self._load(now)
+
+    def is_up_to_date(self) -> bool:
+        """Whether waiting would gain nothing: no update is known to be missing, or no server could supply it."""
+        return not (self._may_lack_updates and self._is_server_alive)
 
     def wait_until_complete(self, now: float, call_id: int) -> list[Effect[bool]]:
         if self.is_complete:
@@ -262,15 +270,21 @@ class CloneClientMachine(PatternMachine[bool]):
                 self.refused += 1
             return []
         if socket == snapshot_socket(self._server):
+            self._is_server_alive = True
             return self._receive_snapshot(now, update)
-        return self._receive_update(now, update) if socket == update_socket(self._server) else []
+        if socket == update_socket(self._server):
+            self._is_server_alive = True
+            return self._receive_update(now, update)
+        return self._hear_other_server(now) if socket in map(update_socket, range(self._server_count)) else []
 
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone timeouts and retries while a large message is in transit. A retry would only queue behind it."""
         server = self._server
         if progress.socket not in (snapshot_socket(server), update_socket(server), change_socket(server)):
             return
-        self._silent_at = now + self._pulse.silence_s
+        # If the server has restarted, an outdated snapshot never ends. Updates in transit must not hide that.
+        if not self._is_snapshot_outdated or progress.socket == snapshot_socket(server):
+            self._silent_at = now + self._pulse.silence_s
         self._repeat_request_at = max(self._repeat_request_at, now + self._pulse.heartbeat_s)
         self._calls.postpone_timeouts(now, progress)
 
@@ -283,7 +297,7 @@ class CloneClientMachine(PatternMachine[bool]):
 
         Sequence numbers do not always reveal the loss: a client that replicates only a subtree sees gaps all the time.
         """
-        return self._reload(now) if socket == update_socket(self._server) else []
+        return self._repair(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
         effects = self._calls.fail_overdue(now)
@@ -314,6 +328,7 @@ class CloneClientMachine(PatternMachine[bool]):
     def _load(self, now: float) -> list[Effect[bool]]:
         self._snapshot = {}
         self._early_updates = []
+        self._is_snapshot_outdated = False
         self._load_began_at = now
         self._silent_at = now + self._pulse.silence_s
         self._repeat_request_at = now + self._pulse.heartbeat_s
@@ -334,9 +349,43 @@ class CloneClientMachine(PatternMachine[bool]):
     def _fail_over(self, now: float) -> list[Effect[bool]]:
         """Leave a silent server, and load a snapshot from the next. With only one server, that is the same one."""
         self._change_state(CloneClientEvent.SILENT)
+        self._may_lack_updates = True
+        self._is_server_alive = now < self._other_heard_at + self._pulse.silence_s
+        self._other_heard_at = -math.inf
         silent = self._server
         self._server = (silent + 1) % self._server_count
         return [ReopenSocket(update_socket(silent)), ReopenSocket(snapshot_socket(silent)), *self._load(now)]
+
+    def _hear_other_server(self, now: float) -> list[Effect[bool]]:
+        """Find out whether the current server still answers, when another one begins to publish.
+
+        After a pause, the client may read old heartbeats of a server that has failed since, which hide its silence.
+        """
+        was_publishing = now < self._other_heard_at + self._pulse.silence_s
+        self._other_heard_at = now
+        if was_publishing:
+            return []
+        self._may_lack_updates = True
+        self._is_server_alive = True
+        if self.state is CloneClientState.LOADING:
+            return []
+        # The request must not restart the wait for a server that has already been silent for a while.
+        silent_at = max(self._silent_at, now + self._pulse.heartbeat_s)
+        effects = self._reload(now)
+        self._silent_at = silent_at
+        return effects
+
+    def _repair(self, now: float) -> list[Effect[bool]]:
+        """Load a new snapshot, because updates were lost.
+
+        A snapshot that has been arriving for a while is finished first. On a link that is too slow for the updates, the
+        server disconnects the client again and again, and no snapshot would ever be completed otherwise.
+        """
+        self._may_lack_updates = True
+        if self._snapshot and now >= self._load_began_at + self._pulse.heartbeat_s:
+            self._is_snapshot_outdated = True
+            return []
+        return self._reload(now)
 
     def _reload(self, now: float) -> list[Effect[bool]]:
         """Reconnect, and request a new snapshot. Reconnecting discards any earlier snapshot that is still arriving."""
@@ -361,17 +410,27 @@ class CloneClientMachine(PatternMachine[bool]):
         early_updates = self._early_updates
         self._early_updates = []
 
+        self._may_lack_updates = self._is_snapshot_outdated
+        if self._is_snapshot_outdated:
+            self._refresh_at = now
+        self._is_snapshot_outdated = False
+
+        # Merge the updates first, so that no key goes back to an older value and is reported as changed again.
+        self.number = number
+        confirmations: list[Effect[bool]] = []
+        for update in early_updates:
+            confirmations += self._confirm_change(update)
+            if update.number > self.number:
+                self._advance_to(update)
+                snapshot[update.key] = update
+
         effects: list[Effect[bool]] = []
         for key in [key for key in self.values if key not in snapshot]:
             effects += self._apply(now, Update(key))  # An update without a value deletes the key.
         for update in snapshot.values():
             effects += self._apply(now, update)
-        self.number = number
-        for update in early_updates:
-            effects += self._apply_live_update(now, update)
-
         self.is_complete = True
-        return [*effects, *self._calls.finish_snapshot_waits()]
+        return [*effects, *confirmations, *self._calls.finish_snapshot_waits()]
 
     # -- updates -------------------------------------------------------------------------------------------------------
 
@@ -379,37 +438,46 @@ class CloneClientMachine(PatternMachine[bool]):
         # The server confirms a subscription on the client's private topic. Updates that it published before then were
         # not received, so load a new snapshot.
         if update.key[:1] == PRIVATE:
-            return self._reload(now) if update.key == self._private_topic else []
+            return self._repair(now) if update.key == self._private_topic else []
         if self.state is CloneClientState.LOADING:
-            if update.key != HUGZ:
-                self._early_updates.append(update)
-            return []
+            return [] if update.key == HUGZ else self._receive_early_update(now, update)
         self._silent_at = now + self._pulse.silence_s
         if update.key == HUGZ:
             return []
-        # After a gap, reload at once. If the last request is too recent, ``_apply_live_update`` schedules the reload.
+        # After a gap, reload at once. If the last request is too recent, ``_advance_to`` schedules the reload.
         if self._follows_gap(update) and now >= self._load_began_at + self._pulse.heartbeat_s:
-            effects = self._reload(now)
-            self._early_updates.append(update)
-            return effects
-        return self._apply_live_update(now, update)
+            return [*self._reload(now), *self._receive_early_update(now, update)]
+        return [*self._apply_live_update(now, update), *self._confirm_change(update)]
+
+    def _receive_early_update(self, now: float, update: Update) -> list[Effect[bool]]:
+        """Keep an update for the snapshot that is loading. The old replica gets it too, since the user reads that."""
+        self._early_updates.append(update)
+        return self._apply_live_update(now, update) if self.is_complete else []
 
     def _follows_gap(self, update: Update) -> bool:
         """Whether updates before this one were lost. A client of a subtree cannot tell, since it gets only some."""
         return not self._subtree and update.number > self.number + 1
 
     def _apply_live_update(self, now: float, update: Update) -> list[Effect[bool]]:
-        """Apply a live update unless the replica has it already. If it confirms this client's change, end that call."""
-        change = self._calls.changes.pop(update.uuid, None)
-        done: list[Effect[bool]] = [DeliverItem(True, change.call_id)] if change is not None else []
+        """Apply a live update, unless the replica has it already."""
         if update.number <= self.number:
-            return done
+            return []
+        self._advance_to(update)
+        return self._apply(now, update)
+
+    def _confirm_change(self, update: Update) -> list[Effect[bool]]:
+        """If the update confirms a change of this client, end that call."""
+        change = self._calls.changes.pop(update.uuid, None)
+        return [] if change is None else [DeliverItem(True, change.call_id)]
+
+    def _advance_to(self, update: Update) -> None:
+        """Record the sequence number of a new update."""
         if self._follows_gap(update):
+            self._may_lack_updates = True
             # Updates were lost, so schedule a new snapshot. To limit the server's load, leave one heartbeat interval
             # between snapshot requests.
             self._refresh_at = min(self._refresh_at, self._load_began_at + self._pulse.heartbeat_s)
         self.number = update.number
-        return [*self._apply(now, update), *done]
 
     def _apply(self, now: float, update: Update) -> list[Effect[bool]]:
         """Set or delete one key of the replica, and wake the user if that is the first unread change."""

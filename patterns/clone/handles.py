@@ -7,19 +7,21 @@ the machine, and waits for its result. The client's results are just True for "d
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
 import threading
 import time
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, Generic
 
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.errors import ConfigurationError
+from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.binary_star import BinaryStarMachine, status_sockets
 from zmesh.patterns.clone.client_machine import REFRESH_S, TIMEOUT_S, Changed, CloneClientMachine
 from zmesh.patterns.clone.messages import (
@@ -36,7 +38,9 @@ from zmesh.patterns.clone.messages import (
     update_socket,
 )
 from zmesh.patterns.clone.server_machine import MAX_KEYS, ClonePairMachine, CloneServerMachine
+from zmesh.patterns.machine.blocking import CATCH_UP_S
 from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
+from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
@@ -82,6 +86,9 @@ class _CloneClient(Handle[bool], Generic[Value]):
             len(servers), identity, subtree, random=Random(), pulse=pulse, timeout_s=timeout_s, refresh_s=refresh_s
         )
         self._codec = codec_of(codec, max_frame_bytes)
+        self._timeout_s = timeout_s
+        # All updates that arrived before this time have been read.
+        self._read_all_at = -math.inf
         self._drive(self._machine, _client_sockets(servers, identity, subtree, max_frame_bytes, options), context)
 
     def _new_change(self, key: bytes, value: bytes, lifetime_s: float | None) -> Update:
@@ -89,6 +96,17 @@ class _CloneClient(Handle[bool], Generic[Value]):
         if lifetime_s is not None:
             check_times(lifetime_s=lifetime_s)
         return Update(key, 0, uuid.uuid4().bytes, encode_lifetime(lifetime_s), value)
+
+    def _is_fresh(self) -> bool:
+        """Whether the replica can be read at once. Looking at the sockets for every ``get`` would be slow."""
+        return time.monotonic() < self._read_all_at + CATCH_UP_S and self._machine.is_up_to_date()
+
+    def _warn_of_old_values(self) -> None:
+        logger.warning(
+            "%s could not catch up with its server within timeout_s=%g, so it returned values that may be out of date",
+            type(self).__name__,
+            self._timeout_s,
+        )
 
     def _value_of(self, key: bytes) -> Value | None:
         frame = self._machine.values.get(key)
@@ -115,12 +133,12 @@ class CloneClient(_CloneClient[Value], PollableHandle[bool]):
     def get(self, key: bytes) -> Value | None:
         """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
-        self._wait_until_complete()
+        self._catch_up()
         return self._value_of(key)
 
     def items(self) -> dict[bytes, Value]:
         """Return a dictionary of all keys and values in the local replica."""
-        self._wait_until_complete()
+        self._catch_up()
         return self._all_values()
 
     def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
@@ -155,11 +173,22 @@ class CloneClient(_CloneClient[Value], PollableHandle[bool]):
         finally:
             self._driver.caller_lock.release()
 
-    def _wait_until_complete(self) -> None:
+    def _catch_up(self) -> None:
+        """Apply all updates that have arrived. If some were lost, wait for the snapshot that replaces them."""
         if not self._machine.is_complete:
             self._driver.ask(self._machine.wait_until_complete)
-        # Apply the updates that are waiting on the sockets.
+        if self._driver.is_open and self._is_fresh():
+            return
+        began_at = time.monotonic()
+        until = began_at + self._timeout_s
+        while not self._driver.receive_all():
+            if time.monotonic() >= until:
+                self._warn_of_old_values()
+                return
+        self._read_all_at = began_at
         self._driver.catch_up()
+        if not self._driver.wait_until(self._machine.is_up_to_date, until) and not self._driver.is_stopped:
+            self._warn_of_old_values()
 
 
 @exported_from("zmesh.patterns")
@@ -169,12 +198,12 @@ class AsyncCloneClient(_CloneClient[Value], AsyncHandle[bool]):
     async def get(self, key: bytes) -> Value | None:
         """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
-        await self._wait_until_complete()
+        await self._catch_up()
         return self._value_of(key)
 
     async def items(self) -> dict[bytes, Value]:
         """Return a dictionary of all keys and values in the local replica."""
-        await self._wait_until_complete()
+        await self._catch_up()
         return self._all_values()
 
     async def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
@@ -196,9 +225,24 @@ class AsyncCloneClient(_CloneClient[Value], AsyncHandle[bool]):
                 await self._driver.next()
             return self._take_changed()
 
-    async def _wait_until_complete(self) -> None:
+    async def _catch_up(self) -> None:
+        """Apply all updates that have arrived. If some were lost, wait for the snapshot that replaces them."""
         if not self._machine.is_complete:
             await self._driver.ask(self._machine.wait_until_complete)
+        # The replica can still be read after the ``async with`` block.
+        if not self._driver.is_open or self._is_fresh():
+            return
+        began_at = time.monotonic()
+        until = self._driver.deadline_after(self._timeout_s)
+        while not self._driver.receive_all():
+            if time.monotonic() >= began_at + self._timeout_s:
+                self._warn_of_old_values()
+                return
+            await self._driver.give_way()
+        self._read_all_at = began_at
+        with suppress(UsageError):  # Another task may close the client meanwhile.
+            if not await self._driver.wait_until(self._machine.is_up_to_date, until):
+                self._warn_of_old_values()
 
 
 class _CloneServer(Listener[Any]):
@@ -286,7 +330,11 @@ def _server_sockets(endpoint: str, max_frame_bytes: int, options: Options | None
             max_frame_bytes=max_frame_bytes,
         ),
         UPDATES: SocketConfig(
-            zmq.XPUB, bind=[updates], options=options, defaults={zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED_UPDATES}
+            zmq.XPUB,
+            bind=[updates],
+            options=options,
+            defaults={zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED_UPDATES},
+            limits_subscriber_queues=True,
         ),
         CHANGES: SocketConfig(
             zmq.SUB, bind=[changes], options=options, subscriptions=[b""], max_frame_bytes=max_frame_bytes

@@ -53,6 +53,15 @@ HEARTBEAT_S: Final = 1.0
 # The server sends a snapshot in pages of this many keys, and serves other clients in between. A page takes about 20 ms.
 SNAPSHOT_PAGE: Final = 2000
 MAX_REMEMBERED: Final = 10_000  # The server deduplicates this many recent changes.
+# A client's queue may exceed the size of the map by this much. It then holds at least that much of replaced values, so
+# a snapshot is the cheaper way to catch up.
+MAX_REPLACED_BYTES: Final = 64 * 1024 * 1024
+
+TOO_MANY_KEYS: Final = "%(owner)s dropped %(count)d write(s), because the map has %(limit)d keys: raise max_keys="
+UNBUFFERED: Final = (
+    "%(owner)s dropped %(count)d write(s) that it had kept for a takeover, because its peer had not published them and "
+    "the buffer was full: use CloneClient, which resends its writes"
+)
 
 
 class CloneServerMachine(PatternMachine[Any]):
@@ -64,12 +73,12 @@ class CloneServerMachine(PatternMachine[Any]):
     def __init__(self, *, heartbeat_s: float = HEARTBEAT_S, max_keys: int = MAX_KEYS) -> None:
         check_times(heartbeat_s=heartbeat_s)
         check_counts(max_keys=max_keys)
-        # ``refused`` counts malformed messages, and ``dropped`` the changes that would have exceeded ``max_keys``.
-        self.refused = 0
-        self.dropped = 0
+        self.refused = 0  # This counts malformed messages.
+        self.dropped = 0  # This counts the changes that would have exceeded ``max_keys``.
         self._heartbeat_s = heartbeat_s
         self._max_keys = max_keys
         self.values: dict[bytes, bytes] = {}
+        self._size_bytes = 0  # This is the total length of the keys and values.
         self._expires_at: dict[bytes, float] = {}
         # This is a heap of (expiry time, key). Entries that disagree with ``_expires_at`` are stale, and are skipped.
         self._expiries: list[tuple[float, bytes]] = []
@@ -87,6 +96,7 @@ class CloneServerMachine(PatternMachine[Any]):
     def take_over(self, values: Mapping[bytes, bytes], expires_at: Mapping[bytes, float], number: int) -> None:
         """Continue from a copy of another server's map."""
         self.values = dict(values)
+        self._size_bytes = sum(len(key) + len(value) for key, value in values.items())
         self._expires_at = dict(expires_at)
         self._expiries = [(at, key) for key, at in expires_at.items()]
         heapq.heapify(self._expiries)
@@ -110,6 +120,9 @@ class CloneServerMachine(PatternMachine[Any]):
         if socket == SNAPSHOTS:
             self._snapshots.pop(frames[0], None)
         return []
+
+    def max_behind_bytes(self) -> float:
+        return self._size_bytes + MAX_REPLACED_BYTES
 
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
         effects: list[Effect[Any]] = []
@@ -176,6 +189,7 @@ class CloneServerMachine(PatternMachine[Any]):
         adds_key = update.value and update.key not in self.values
         if adds_key and len(self.values) >= self._max_keys:
             self.dropped += 1
+            self.losses.add(TOO_MANY_KEYS, limit=self._max_keys)
             return []
         if update.uuid:
             self._applied.put(update.uuid, None)
@@ -183,10 +197,13 @@ class CloneServerMachine(PatternMachine[Any]):
 
     def _apply(self, now: float, update: Update) -> Effect[Any]:
         self._expires_at.pop(update.key, None)
+        if update.key in self.values:
+            self._size_bytes -= len(update.key) + len(self.values[update.key])
         if not update.value:
             self.values.pop(update.key, None)
             return self._publish(update)
         self.values[update.key] = update.value
+        self._size_bytes += len(update.key) + len(update.value)
         seconds = decode_lifetime(update.properties)
         if seconds is not None:
             self._expires_at[update.key] = now + seconds
@@ -224,6 +241,8 @@ class _PendingChanges:
         self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()
         self._size_bytes = 0
         self._published: BoundedTable[bytes, None] = BoundedTable(MAX_REMEMBERED)
+        # This counts the changes that did not fit since the active server was last heard.
+        self.evicted = 0
 
     def add(self, now: float, frames: Frames) -> None:
         change = decode_update(frames)
@@ -233,9 +252,11 @@ class _PendingChanges:
         self._size_bytes += sum(map(len, frames))
         while len(self._changes) > MAX_REMEMBERED or self._size_bytes > BACKLOG_BYTES:
             self._remove(next(iter(self._changes)))
+            self.evicted += 1
 
     def confirm(self, now: float, frames: Frames) -> None:
         """Forget the changes that the active server has handled. ``frames`` is that server's update or heartbeat."""
+        self.evicted = 0
         update = decode_update(frames)
         if update is not None and update.uuid:
             self._published.put(update.uuid, None)
@@ -254,6 +275,7 @@ class _PendingChanges:
 
     def clear(self) -> None:
         self._changes.clear()
+        self.evicted = 0
         self._size_bytes = 0
 
     def _remove(self, uuid: bytes) -> None:
@@ -272,6 +294,8 @@ class ClonePairMachine(PatternMachine[Any]):
         self.server = server
         self.star = star
         self.client = client
+        for inner in (server, star, client):
+            inner.losses = self.losses
         self._was_active = False
         self._pending = _PendingChanges()
 
@@ -318,6 +342,9 @@ class ClonePairMachine(PatternMachine[Any]):
     def backlog_bytes(self, socket: str) -> float:
         return self.client.backlog_bytes(socket)
 
+    def max_behind_bytes(self) -> float:
+        return self.server.max_behind_bytes()
+
     def overflowed(self, now: float, socket: str) -> list[Effect[Any]]:
         return [] if self.is_active else self.client.overflowed(now, socket)
 
@@ -362,6 +389,7 @@ class ClonePairMachine(PatternMachine[Any]):
         if self.client.is_complete:
             self.server.take_over(self.client.values, self.client.expires_at, self.client.number)
         effects = self.server.start(now)
+        self.losses.add(UNBUFFERED, self._pending.evicted)
         for change in self._pending.take_all():
             effects += self.server.receive(now, CHANGES, change)
         return effects

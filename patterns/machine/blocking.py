@@ -429,10 +429,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             with self.socket_lock():
                 self._advance_machine()
 
-    def receive_all(self) -> None:
-        """Pass all waiting messages to the state machine, without blocking."""
+    def receive_all(self) -> bool:
+        """Pass all waiting messages to the state machine, without blocking. Returns False if some are left."""
         with self.socket_lock():
-            super().receive_all()
+            return super().receive_all()
 
     def count_unread(self) -> int:
         return len(self._arrived)

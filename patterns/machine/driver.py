@@ -256,12 +256,16 @@ class Driver(ABC, Generic[Item]):
                     self._machine.update_health(name, pattern_socket.health())
             self.perform(self._machine.handle_timeout(now))
 
-    def receive_all(self) -> None:
-        """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
+    def receive_all(self) -> bool:
+        """Pass all waiting messages to the machine. Returns False if some are left after ``MAX_RECEIVE_ALL_S``."""
         until = self._now() + MAX_RECEIVE_ALL_S
+        has_read_all = True
         for name in list(self._sockets):
-            while self._receive_batch(name) and self._now() < until:
-                pass
+            while self._receive_batch(name):
+                if self._now() >= until:
+                    has_read_all = False
+                    break
+        return has_read_all
 
     def report_departures(self) -> None:
         """Tell the machine now which peers have disconnected. On a blocking driver, hold ``socket_lock()``."""

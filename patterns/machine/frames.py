@@ -185,7 +185,7 @@ def router_receiver_of(
         routing_id = receive(flags)
         frame = receive(flags, False)
         if routing_id not in seen:
-            seen[routing_id] = _descriptor_of(frame)
+            seen[routing_id] = descriptor_of(frame)
         data = frame.bytes
         frames = [routing_id, data]
         longest = len(data)
@@ -221,13 +221,14 @@ def with_routing_id(
         frames = receive_body(flags)
         frames.insert(0, routing_id)
         if seen is not None and routing_id not in seen:
-            seen[routing_id] = _descriptor_of(frame)
+            seen[routing_id] = descriptor_of(frame)
         return frames
 
     return receive_message
 
 
-def _descriptor_of(frame: zmq.Frame) -> int:
+def descriptor_of(frame: zmq.Frame) -> int:
+    """Return the file descriptor of the connection on which a frame has arrived, or -1."""
     try:
         return int(frame.get(SRCFD))
     except zmq.ZMQError:  # An inproc connection has no descriptor.

@@ -167,6 +167,10 @@ class PatternMachine(Generic[Item]):
         """Return how many incoming bytes the blocking API may buffer for this socket while the user's code runs."""
         return BACKLOG_BYTES
 
+    def max_behind_bytes(self) -> float:
+        """Return how many bytes a socket with ``limits_subscriber_queues`` may queue for one subscriber."""
+        return BACKLOG_BYTES
+
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
         """Handle the loss of incoming messages, which were dropped because the buffer exceeded ``backlog_bytes``.
 

@@ -94,6 +94,8 @@ class SocketConfig:
     puts_names_in_routing_ids: bool = False
     # If true, this ROUTER's machine learns of a closed connection without sending to it. See connections/departures.py.
     reports_departures: bool = False
+    # If true, this XPUB disconnects a subscriber that is too many bytes behind. See connections/subscriber_queues.py.
+    limits_subscriber_queues: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):

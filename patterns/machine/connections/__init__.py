@@ -8,6 +8,7 @@ departures.py      finds the peers of a ROUTER whose connections have closed, wi
 duplicate_ids.py   warns of two peers with one routing id
 losses.py          counts the queued messages that are lost with a connection
 publishers.py      warns of the messages that a publisher loses when it closes, or while it reconnects
+subscriber_queues.py  disconnects a subscriber that is too many bytes behind
 send_buffer.py     holds the parts of a streamed reply that exceed ZeroMQ's queue
 backlog.py         limits the memory of messages that arrive while a synchronous program is busy with other work
 """

@@ -25,6 +25,7 @@ from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMon
 from zmesh.patterns.machine.connections.publishers import LingerWatch, OutageWarner
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
+from zmesh.patterns.machine.connections.subscriber_queues import SubscriberQueues
 from zmesh.patterns.machine.connections.traffic import PeerMeters
 from zmesh.patterns.machine.frames import (
     EVENTS,
@@ -88,6 +89,8 @@ class PatternSocket:
         self._loss_counter: LossCounter | None = None
         # The departure tracker finds the peers of a ROUTER whose connections have closed.
         self._departures: DepartureTracker | None = None
+        # This closes the connections of a publisher's subscribers that are too many bytes behind.
+        self._subscriber_queues: SubscriberQueues | None = None
 
         # The backlog holds the messages that arrive between a blocking driver's calls.
         self._backlog: Backlog | None = None
@@ -148,6 +151,11 @@ class PatternSocket:
 
     def _prepare_sending(self) -> None:
         self._send_to_socket = sender_of(self.socket)
+        # A user who sets ``SNDHWM`` has chosen the limit of the subscribers' queues.
+        if self.config.limits_subscriber_queues and zmq.SNDHWM not in (self.config.options or {}):
+            queues = SubscriberQueues(self.socket, self._send_to_socket, self.read_events, self._machine)
+            self._subscriber_queues = queues
+            self._send_to_socket = queues.send
         if self._outage_warner is not None:
             self._send_to_socket = self._outage_warner.checking(self._send_to_socket, self.read_events)
         # A user who sets ``SNDHWM`` has chosen the queue's limit, so no buffer is added to it.
@@ -165,6 +173,8 @@ class PatternSocket:
             on_new_sender = None if self._duplicate_ids is None else self._duplicate_ids.heard
             self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders, on_new_sender)
             self.receive = self._departures.receive
+        elif self._subscriber_queues is not None:
+            self.receive = self._subscriber_queues.receive
         else:
             self.receive = self._new_receiver(recent_senders)
         self._receive_from_socket = self.receive
@@ -232,7 +242,13 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
-            for observer in (self._duplicate_ids, self._stall_detector, self._loss_counter, self._departures):
+            for observer in (
+                self._duplicate_ids,
+                self._stall_detector,
+                self._loss_counter,
+                self._departures,
+                self._subscriber_queues,
+            ):
                 if observer is None:
                     continue
                 if event == zmq.Event.ACCEPTED:

@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import logging
 import math
-import socket
-import struct
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
@@ -77,12 +75,8 @@ class _AcceptedConnection:
 
     def abort(self, reason: str) -> None:
         """Discard the unsent data, and make ZeroMQ close the connection."""
-        with suppress(OSError), self.meter.duplicate() as connection:
-            host = connection.getpeername()[0].removeprefix("::ffff:")
-            port = connection.getsockname()[1]
-            # Lingering for 0 seconds discards the unsent data when the connection closes.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            connection.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError):
+            host, port = self.meter.abort()
             logger.warning("%s was disconnected from port %d, and its queue was dropped: %s", host, port, reason)
 
     def _set_probe_interval(self, interval_s: float) -> None:

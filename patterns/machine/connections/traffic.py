@@ -8,6 +8,7 @@ still moving. This works with any peer, and needs no change to any protocol.
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
@@ -93,6 +94,19 @@ class TrafficMeter:
                 return connection
         connection.close()
         raise OSError("the connection has ended")
+
+    def abort(self) -> tuple[str, int]:
+        """Discard the unsent data, and make ZeroMQ close the connection. Raises ``OSError`` if it has ended.
+
+        Returns the peer's host, and the local port.
+        """
+        with self.duplicate() as connection:
+            host = connection.getpeername()[0].removeprefix("::ffff:")
+            port = connection.getsockname()[1]
+            # Lingering for 0 seconds discards the unsent data when the connection closes.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            connection.shutdown(socket.SHUT_RDWR)
+        return host, port
 
 
 class PeerMeters:
