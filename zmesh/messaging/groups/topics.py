@@ -488,7 +488,8 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         if parts.choices.by_node or record_groups[0].is_droppable:
             self._drop_on_crowded_paths(now, record_groups)
-        link_copies = machine.published(now, count, data)
+        ttl_ms = 0 if frame.options is None else frame.options.ttl_ms
+        link_copies = machine.published(now, count, data, ttl_ms)
         parts.positions.frames_published(now)
         if parts.throttles.groups and _uses_credit(record_groups):
             parts.throttles.charge(group, size)
@@ -517,7 +518,7 @@ class PublishedTopic(SendQueue):
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
-            self._on_broadcast_sent(HeldFrame(first, count, data, now), data)
+            self._on_broadcast_sent(HeldFrame(first, count, data, now, "", ttl_ms), data)
         return frame
 
     def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:

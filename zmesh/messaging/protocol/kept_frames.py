@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.wildcards import WildcardIndex
+from zmesh.messaging.protocol.frames import decode_topic_frame, encode
 
 # Each frame counts as this many extra bytes, which covers the memory of its bookkeeping.
 FRAME_OVERHEAD_BYTES: Final = 512
@@ -48,6 +49,17 @@ class HeldFrame(Struct, gc=False):
     data: bytes | LargeFrame
     at: float
     group: str = ""
+    # Only a broadcast can have a TTL.
+    ttl_ms: int = 0
+
+    def data_at(self, now: float) -> bytes | LargeFrame:
+        """Return the frame for a repair. If it has a TTL, it states its age, so that the TTL does not restart."""
+        if not self.ttl_ms or isinstance(self.data, LargeFrame):
+            return self.data
+        topic, separator, encoded = self.data.partition(b"\0")
+        frame = decode_topic_frame(encoded)
+        frame.age_ms = round(1000 * (now - self.at))
+        return topic + separator + encode(frame)
 
 
 def cost_of(frame: HeldFrame) -> int:
@@ -70,7 +82,7 @@ class Absence(Struct):
     patterns: list[str]
     # For each topic that the node received, the number of the first message that it lacks.
     positions: dict[str, int]
-    # The number of messages that the node lacks, in all topics.
+    # The number of messages that the node lacks, in all topics except that of broadcasts.
     missing: int
 
     @property
@@ -82,7 +94,7 @@ class KeptFrames:
     """A bounded store of the frames that have left their topics' windows, but that some subscriber still lacks.
 
     A topic adds a frame when only subscribers that it does not wait for need it, and releases the frame when they have
-    it. At the limit, the oldest frames of all topics are dropped.
+    it. At the limit, the oldest broadcasts are dropped, and only if there are none, the oldest frames of all topics.
 
     A long outage ends the session with a node, and the topics then forget it. Its ``Absence`` keeps their frames here,
     including those of topics that are evicted or created meanwhile.
@@ -107,8 +119,8 @@ class KeptFrames:
         self.size_bytes += cost
         self.bytes_by_group[frame.group] = self.bytes_by_group.get(frame.group, 0) + cost
         while self.size_bytes > self._limit_bytes:
-            group, _ = next(iter(self._order))
-            self._drop_oldest(group)
+            oldest_group, _ = next(iter(self._order))
+            self._drop_oldest("" if "" in self.by_group else oldest_group)
 
     def release(self, group: str, position: int) -> None:
         """Drop a group's frames that begin below ``position``."""
@@ -156,4 +168,7 @@ class KeptFrames:
         return absence
 
     def absent_subscribers(self, group: str) -> list[str]:
-        return self._absent_subscribers.match(group) if group and self.absences else []
+        if not group:
+            # No wildcard matches broadcasts.
+            return list(self._absent_subscribers.patterns.get("", ()))
+        return self._absent_subscribers.match(group) if self.absences else []

@@ -168,7 +168,7 @@ class TopicPublisher:
         return is_in_flight and subscriber.path.arrived_at >= oldest.at + self._lag_s
 
     def published(  # noqa: C901  # Splitting this hot path would add calls.
-        self, now: float, count: int, data: bytes | LargeFrame
+        self, now: float, count: int, data: bytes | LargeFrame, ttl_ms: int = 0
     ) -> tuple[PublisherEffect, ...]:
         """Hold a published frame of ``count`` messages. Returns copies for the subscribers that the socket misses."""
         first = self.next_record
@@ -198,9 +198,9 @@ class TopicPublisher:
                 self._set_arrived(subscriber, self.next_record)
 
         if self.subscribers or self._kept.absences:
-            self._held_frames.append(HeldFrame(first, count, data, now, self._group))
+            self._held_frames.append(HeldFrame(first, count, data, now, self._group, ttl_ms))
             self.held_bytes += size
-            if self._kept.absences:
+            if self._kept.absences and self._group:
                 for node_id in self._kept.absent_subscribers(self._group):
                     self._kept.absences[node_id].missing += count
             if self._away or not is_waited_for:
@@ -438,7 +438,7 @@ class TopicPublisher:
             available = self.withheld.first_page(subscriber, reversed(available))[::-1]
             oldest = available[0].first if available else self.next_record
         self.withheld.discard(subscriber, self.next_record)
-        frames = tuple(held.data for held in available if held.first >= position)
+        frames = tuple(held.data_at(now) for held in available if held.first >= position)
         if oldest > position:
             subscriber.gone_below = oldest
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))

@@ -113,7 +113,7 @@ class WithheldSubscribers:
         withholding.resent_below = oldest
         unsent = [frame for frame in page if frame.first >= oldest]
         if unsent:
-            effects.append(SendRepair(node_id, tuple(frame.data for frame in unsent)))
+            effects.append(SendRepair(node_id, tuple(frame.data_at(now) for frame in unsent)))
             withholding.resent_below = unsent[-1].first + unsent[-1].count
             withholding.paged_at = now
         # New frames on the socket overtake the page, and the subscriber buffers only a few of them.

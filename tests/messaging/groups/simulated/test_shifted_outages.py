@@ -12,7 +12,7 @@ import pytest
 from tests.messaging.groups.simulated.test_short_outages import listening
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
-from zmesh.messaging.groups.broadcast_topic import HISTORY_BYTES, HISTORY_S
+from zmesh.messaging.groups.broadcast_topic import HISTORY_S
 
 directed = partial(support.directed, longest_s=400)
 # Within this time after an outage, the repair has arrived.
@@ -85,12 +85,12 @@ async def test_an_outage_loses_only_expired_events(mesh, revision, seed):
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(24))
 @directed
-async def test_an_outage_loses_only_the_broadcasts_that_exceed_the_history(mesh, seed):
+async def test_an_outage_loses_no_broadcasts_within_the_limit(mesh, seed):
     _, sender, got = await listening(mesh)
     padding = bytes(15_000)
     outage = ShiftedOutage(mesh, seed, count=400)
     await outage.run(lambda payload: sender.broadcast(padding + payload), outage_s=8)
-    outage.check(got, range(400 - HISTORY_BYTES // 15_100, 400))
+    outage.check(got, range(400))
 
 
 @pytest.mark.parametrize("outage_s", [27, 35, 100])

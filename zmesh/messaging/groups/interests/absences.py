@@ -22,7 +22,10 @@ class AbsentSubscribers:
     """Turns a node's subscriptions into an absence, and back into subscriptions when the same process returns."""
 
     def __init__(
-        self, parts: TopicParts, topics: Mapping[bytes, PublishedTopic], open_topic: Callable[[str], PublishedTopic]
+        self,
+        parts: TopicParts,
+        topics: Mapping[bytes, PublishedTopic],
+        open_topic: Callable[[str | None], PublishedTopic],
     ) -> None:
         """``topics`` is a live view of the publisher's topics, and ``open_topic`` recreates one that was evicted."""
         self._parts = parts
@@ -36,9 +39,10 @@ class AbsentSubscribers:
         absence = Absence(incarnation, self._runtime.clock(), self._parts.patterns.of(node_id), {}, missing=0)
         for topic in self._topics.values():
             subscriber = topic.machine.subscribers.get(node_id)
-            if subscriber is not None and topic.origin.group is not None:
-                absence.positions[topic.origin.group] = subscriber.position
-                absence.missing += topic.machine.next_record - subscriber.position
+            if subscriber is not None:
+                absence.positions[topic.origin.group or ""] = subscriber.position
+                if topic.origin.group is not None:
+                    absence.missing += topic.machine.next_record - subscriber.position
         if absence.subscriptions and node_id not in self._kept.absences:
             self._kept.begin_absence(node_id, absence)
             # Nothing limits the socket's queue for a node that is no subscriber.
@@ -51,20 +55,21 @@ class AbsentSubscribers:
 
         def is_wanted(name: str) -> bool:
             is_listed = any(overlaps(listed, name) for listed in record.subscriptions)
-            return record.incarnation == absence.incarnation and is_listed and may_subscribe(name)
+            # The empty name stands for broadcasts, which need neither an entry in the record nor a permission.
+            return record.incarnation == absence.incarnation and (not name or (is_listed and may_subscribe(name)))
 
         patterns = list(filter(is_wanted, absence.patterns))
         positions = {group: position for group, position in absence.positions.items() if is_wanted(group)}
-        for group in self._kept.by_group:
+        for group in filter(None, self._kept.by_group):
             is_new = group not in absence.positions and any(matches(pattern, group) for pattern in patterns)
             first = self._kept.first_since(group, absence.began_at) if is_new else None
             if first is not None:
                 positions[group] = first
 
         for group, position in positions.items():
-            topic = self._open_topic(group)
+            topic = self._open_topic(group or None)
             topic.machine.restore(self._runtime.clock(), record.node_id, position)
-            if any(matches(pattern, group) for pattern in patterns):
+            if group and any(matches(pattern, group) for pattern in patterns):
                 topic.enlist(record.node_id)
             topic.check_soon()
         self._release_frames()
