@@ -116,17 +116,18 @@ class StallReports:
         else:
             remedy = "read from the agent in one task and send from another (asyncio.gather)"
         name = mailbox.subscriber[:MAX_NAME_CHARS] or f"agent {mailbox.agent_id}"
-        return f"{name} has not read from its full mailbox for {unread_s:.0f} s while a sender waits: {remedy}"
+        return f"the mailbox of {name} is full, and has been unread for {unread_s:.0f} s while a sender waits: {remedy}"
 
     def _receive_report(self, outbox: Outbox, report: StallReport) -> None:
         if (outbox, report.target) not in self._waits:
             return
         self._waits[outbox, report.target] = bool(report.reason)
+        source = _remote_source(outbox, report.target)
         reason = ""
         # If the agent is on this node, ``_answer`` has reported it.
         if report.reason and outbox is not self._plane.local:
-            reason = f"sending to node {outbox.origin.node_id} is stalled, because {clean(report.reason)}"
-        self._report(_remote_source(outbox, report.target), reason)
+            reason = f"sending to {source} is stalled, because {clean(report.reason)}"
+        self._report(source, reason)
 
     def _report(self, source: str, reason: str) -> None:
         """Begin an incident, or end it if there is no reason."""

@@ -52,10 +52,10 @@ async def test_a_planner_that_sends_before_it_reads_is_reported_and_the_remedy_f
     assert stalls(desk) == stalls(lamp) == {}
 
     await mesh.until(lambda: len(stalls(desk)) == len(stalls(lamp)) == 2, 5)
-    cause = "agent 1 has not read from its full mailbox for 10 s while a sender waits"
+    cause = "the mailbox of agent 1 is full, and has been unread for 10 s while a sender waits"
     remedy = "read from the agent in one task and send from another (asyncio.gather)"
     assert f"{cause}: {remedy}" in desk.incidents("handlers_stuck")
-    assert f"sending to node desk is stalled, because {cause}: {remedy}" in lamp.incidents("handlers_stuck")
+    assert f"sending to agent 1 on node desk is stalled, because {cause}: {remedy}" in lamp.incidents("handlers_stuck")
 
     await asyncio.gather(sending, desk.call(read_many, planner, count))
     await mesh.until(lambda: not stalls(desk) and not stalls(lamp), 7)
@@ -206,4 +206,4 @@ async def test_a_blocking_subscriber_that_does_not_read_is_reported_on_both_node
     lamp.call(publish_before_reading, lamp, "tasks", "results", count_back)
     await asyncio.sleep(16)
     assert len(stalls(desk)) == len(stalls(lamp)) == problems
-    assert "because the loop over 'tasks' in " in stalls(desk)["topic 'tasks' on node lamp"]
+    assert "because the mailbox of the loop over 'tasks' in " in stalls(desk)["topic 'tasks' on node lamp"]
