@@ -151,15 +151,27 @@ async def test_a_full_mailbox_is_not_reported_while_no_sender_waits(mesh):
     await mesh.until(lambda: stalls(desk) and stalls(lamp), 13)
 
 
-@pytest.mark.parametrize(("interval_s", "reports"), [(1, 0), (9, 0), (13, 1)])
+@pytest.mark.parametrize(
+    ("pauses_s", "reports"), [([1] * 30, 0), ([1, 1, 9, 9], 0), ([13] * 4, 1), ([13, 22], 1), ([13, 30], 2)]
+)
 @directed
-async def test_a_slow_reader_is_reported_at_most_once(mesh, interval_s, reports):
+async def test_a_reader_that_has_continued_gets_twice_its_pause(mesh, pauses_s, reports):
     desk, lamp, planner, worker = await two_agents(mesh)
     desk.call(send_many, planner, WORKER, 4000, bytes(5000))
-    for _ in range(55 // interval_s):
-        await asyncio.sleep(interval_s)
+    for pause_s in pauses_s:
+        await asyncio.sleep(pause_s)
         await lamp.call(anext, worker)
     assert len(desk.incidents("handlers_stuck")) == len(lamp.incidents("handlers_stuck")) == reports
+
+
+@directed
+async def test_urgent_messages_that_still_arrive_do_not_hide_a_stall(mesh):
+    desk, lamp, planner, _ = await two_agents(mesh)
+    desk.call(send_many, planner, WORKER)
+    for _ in range(13):
+        await asyncio.sleep(1)
+        await desk.call(planner.send, WORKER, b"stop", priority=MessagePriority.CRITICAL)
+    assert len(stalls(desk)) == len(stalls(lamp)) == 1
 
 
 @directed
