@@ -24,6 +24,14 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 FEED: Final = "feed"
 MAX_WAITING: Final = 10_000
 
+NOT_QUEUED: Final = (
+    "%(owner)s dropped %(count)d message(s), because a worker was absent or too slow (last: %(worker)s): start the "
+    "workers first, or raise waiting="
+)
+LOST_WITH_CONNECTION: Final = (
+    "%(owner)s dropped %(count)d queued message(s), because a worker disconnected (last: %(worker)s)"
+)
+
 
 def worker_socket(number: int) -> str:
     return f"worker {number}"
@@ -98,8 +106,10 @@ class BlackBoxMachine(PatternMachine[None]):
     def count_lost(self, socket: str, messages: int) -> None:
         """Count the queued messages that were discarded when a worker's connection ended."""
         self.dropped[socket] += messages
+        self.losses.add(LOST_WITH_CONNECTION, messages, worker=socket)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         """Count a message that could not be queued, because its worker is absent or its queue is full."""
         self.dropped[socket] += 1
+        self.losses.add(NOT_QUEUED, worker=socket)
         return []

@@ -15,7 +15,7 @@ from zmesh.base.public import exported_from
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 # The names of the proxy's sockets.
 PUBLISHERS: Final = "publishers"
@@ -42,9 +42,16 @@ class _EspressoProxy(NamedListener):
         configs = {
             PUBLISHERS: SocketConfig(zmq.XSUB, publishers, options=publisher_options, max_frame_bytes=max_frame_bytes),
             SUBSCRIBERS: SocketConfig(
-                zmq.XPUB, bind=[subscribers], options=options, defaults=verbose, max_frame_bytes=max_frame_bytes
+                zmq.XPUB,
+                bind=[subscribers],
+                options=options,
+                defaults=verbose,
+                max_frame_bytes=max_frame_bytes,
+                queue_option=SNDHWM_OPTION,
             ),
-            TAP: SocketConfig(zmq.PUB, bind=[tap], options=options, max_frame_bytes=max_frame_bytes),
+            TAP: SocketConfig(
+                zmq.PUB, bind=[tap], options=options, max_frame_bytes=max_frame_bytes, queue_option=SNDHWM_OPTION
+            ),
         }
         self._drive(EspressoMachine(), configs, context)
 

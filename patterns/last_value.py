@@ -28,6 +28,10 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 SOURCES: Final = "sources"
 MAX_TOPICS: Final = 100_000
 
+TOO_MANY_TOPICS: Final = (
+    "%(owner)s dropped %(count)d message(s) of new topics, because it has %(limit)d topics already: raise max_topics="
+)
+
 
 class _LastValueCache(Listener[None]):
     _listening_socket = SUBSCRIBERS
@@ -79,7 +83,6 @@ class LastValueMachine(PatternMachine[Any]):
 
     def __init__(self, publisher: NumberedPublisherMachine, *, max_topics: int = MAX_TOPICS) -> None:
         self.refused = 0  # Counts messages with a missing or reserved topic.
-        self.dropped = 0
         self._publisher = publisher
         self._max_topics = max_topics
         self._topics: dict[bytes, None] = {}
@@ -96,7 +99,7 @@ class LastValueMachine(PatternMachine[Any]):
             return []
         if frames[0] not in self._topics:
             if len(self._topics) >= self._max_topics:
-                self.dropped += 1
+                self.losses.add(TOO_MANY_TOPICS, limit=self._max_topics)
                 return []
             self._topics[frames[0]] = None
         return self._publisher.publish(now, frames[0], frames[1:])

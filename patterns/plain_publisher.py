@@ -73,6 +73,7 @@ class _PlainPublisher(Listener[None]):
             options=options,
             defaults=defaults,
             max_frame_bytes=max_frame_bytes,
+            queue_option="waiting=",
         )
         self._drive(self._machine, {SUBSCRIBERS: config}, context)
 

@@ -9,12 +9,11 @@ may be shared by threads, and ``socket_lock()`` is its lock.
 from __future__ import annotations
 
 import itertools
-import math
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import zmq
 
@@ -23,12 +22,16 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.connections.backlog import held_bytes
-from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Listener, PollableHandle
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import endpoints_of, options_by_endpoint, options_of, topics_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefers_ipv4
+
+BUFFER_FULL: Final = (
+    "%(owner)s dropped the oldest %(count)d message(s), because its buffer was full: read faster, pass newest=True to "
+    "skip messages, or pass options={zmq.RCVHWM: 0} to keep all"
+)
 
 
 class _PlainSubscriber(Listener[bool]):
@@ -69,8 +72,6 @@ class _PlainSubscriber(Listener[bool]):
         is_lossless = options_of(options).get(zmq.RCVHWM) == 0 and not newest
         machine_class = LosslessSubscriberMachine if is_lossless else PlainSubscriberMachine
         self._machine = machine_class(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
-        self._logged_drops = 0
-        self._log_at = -math.inf
         self._binds = bind
         self._config = SocketConfig(
             zmq.SUB,
@@ -113,22 +114,15 @@ class _PlainSubscriber(Listener[bool]):
         if self._machine.skips_messages:
             # A newer message may still be waiting in a socket.
             self._driver.receive_all()
-        if self._machine.dropped > self._logged_drops and time.monotonic() >= self._log_at:
-            logger.warning(
-                "%s dropped the oldest %d message(s), because its buffer was full: read faster, pass newest=True to "
-                "skip messages, or pass options={zmq.RCVHWM: 0} to keep all",
-                type(self).__name__,
-                self._machine.dropped - self._logged_drops,
-            )
-            self._logged_drops = self._machine.dropped
-            self._log_at = time.monotonic() + LOG_AGAIN_S
+        if self._machine.losses.total:
+            self._machine.losses.report(time.monotonic())
         frames = list(self._machine.take())
         # ``encodes_values`` is false if the user has given no codec, and so wants the raw frames.
         if not frames or not self._codec.encodes_values:
             return frames
         # A numpy array takes two frames: a JSON header with its dtype and shape, and then the data.
         is_array = len(frames) > 1 and b'"dtype"' in frames[-2] and b'"shape"' in frames[-2]
-        values = self._codec.decode_published(frames[0], frames[-2:] if is_array else frames[-1:])
+        values = self._codec.decode_published(frames[0], frames[-2:] if is_array else frames[-1:], self._machine.losses)
         return [*frames[:-1], *values] if values else []
 
 
@@ -222,7 +216,6 @@ class PlainSubscriberMachine(PatternMachine[bool]):
 
     def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
         self.skips_messages = newest
-        self.dropped = 0
         # The longest prefix comes first, so that a message counts for its most specific subscription.
         self.topics = sorted(topics, key=len, reverse=True)
         self._limit_bytes = limit_bytes
@@ -246,7 +239,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
             self._unread_bytes += held_bytes(frames)
             while self._unread_bytes > self._limit_bytes and len(self._unread) > 1:
                 self._pop_oldest()
-                self.dropped += 1
+                self.losses.add(BUFFER_FULL)
         if self._pending_takes >= len(self._unread):
             return []
         self._pending_takes += 1

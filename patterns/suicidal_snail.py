@@ -73,7 +73,12 @@ class _SnailPublisher(Listener[None]):
         self._codec = codec_of(codec, max_frame_bytes)
         defaults: Options = {zmq.SNDHWM: waiting}
         config = SocketConfig(
-            zmq.PUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
+            zmq.PUB,
+            bind=[endpoint],
+            options=options,
+            defaults=defaults,
+            max_frame_bytes=max_frame_bytes,
+            queue_option="waiting=",
         )
         self._drive(self._machine, {FEED: config}, context)
 
@@ -160,7 +165,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
 
     def _decode(self, frames: list[bytes]) -> list[Any] | None:
         """Decode a message to ``[topic, value]``, or return None if the codec rejects it."""
-        values = self._codec.decode_published(frames[0], frames[1:])
+        values = self._codec.decode_published(frames[0], frames[1:], self._driver.losses)
         return [frames[0], *values] if values else None
 
 

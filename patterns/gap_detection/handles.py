@@ -180,7 +180,7 @@ class _NumberedSubscriber(Handle[Published | Missed], Generic[Value]):
         """Decode a message's value. A message that the codec rejects is reported as ``Missed``."""
         if isinstance(item, Missed):
             return item
-        values = self._codec.decode_published(item.topic, item.frames)
+        values = self._codec.decode_published(item.topic, item.frames, self._driver.losses)
         return Published(item.topic, values) if values else Missed(item.topic, 1)
 
 

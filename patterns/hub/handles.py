@@ -55,10 +55,6 @@ _RESERVED_OPTIONS: Final = (zmq.ROUTING_ID, zmq.IMMEDIATE, zmq.ROUTER_HANDOVER, 
 class _TwoWayHandle(Handle[None]):
     _machine: TwoWayMachine
 
-    def dropped(self) -> int:
-        """Return how many received messages were dropped as undecodable, refused, or beyond the memory limit."""
-        return self._machine.dropped
-
     def _configure(
         self, socket_type: int, codec: object, max_frame_bytes: int, options: Options | None
     ) -> SocketConfig:

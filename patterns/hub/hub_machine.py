@@ -47,7 +47,6 @@ from zmesh.patterns.hub.two_way import (
     QueueLimits,
     TwoWayMachine,
     format_names,
-    warn_of_unconfirmed,
 )
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
@@ -244,7 +243,7 @@ class HubMachine(TwoWayMachine):
         for member in list(self._by_name.values()):
             if not member.is_bare:
                 effects += member.transmit([BYE, member.session.counters()])
-            self._remove(member, f"the hub was closed ({LINGER_ADVICE})")
+            self._remove(member, f"the hub was closed ({LINGER_ADVICE})", is_closing=True)
         self._discard_unread()
         return effects
 
@@ -379,12 +378,12 @@ class HubMachine(TwoWayMachine):
         member.is_silent = False
         self.inbox.append(member.session.name, PeerJoined(member.session.name))
 
-    def _remove(self, member: HubMember, reason: str) -> None:
+    def _remove(self, member: HubMember, reason: str, *, is_closing: bool = False) -> None:
         session = member.session
         del self._by_name[session.name]
         del self._by_routing_id[member.routing_id]
         self._blocked.pop(member, None)
-        warn_of_unconfirmed(session, reason)
+        self._report_unconfirmed(session, reason, is_closing=is_closing)
         self.inbox.append(session.name, PeerLeft(session.name, session.count_pending()))
 
     # -- the driver's reports about connections ------------------------------------------------------------------------

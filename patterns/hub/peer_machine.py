@@ -37,7 +37,6 @@ from zmesh.patterns.hub.two_way import (
     Effects,
     QueueLimits,
     TwoWayMachine,
-    warn_of_unconfirmed,
 )
 from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket, SendMessage
 from zmesh.patterns.machine.settings import Pulse
@@ -122,7 +121,7 @@ class HubPeerMachine(TwoWayMachine):
 
     def leave(self, now: float) -> Effects:
         reason = self._refusal or f"the peer was closed before the hub confirmed them ({LINGER_ADVICE})"
-        warn_of_unconfirmed(self._session, reason)
+        self._report_unconfirmed(self._session, reason, is_closing=True)
         self._discard_unread()
         if not self.is_connected:
             # Discard the greeting, or closing would wait for it to be sent.

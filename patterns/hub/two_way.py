@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from zmesh.patterns.hub.events import PeerMessage
 from zmesh.patterns.hub.inbox import FairInbox
 from zmesh.patterns.hub.session import CREDIT_STEP_BYTES, HubSession, ReadMark
-from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
+from zmesh.patterns.machine.loss_reporter import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import Pulse, setting
 
@@ -33,6 +33,10 @@ _TOO_MANY_UNREAD: Final = (
 )
 
 LINGER_ADVICE: Final = "pass options={zmq.LINGER: milliseconds} to wait longer"
+
+DROPPED: Final = "a message from %(sender)r was dropped (%(total)d so far): %(reason).500r"
+DISCARDED_UNREAD: Final = "closing has discarded %(count)d unread message(s) from %(senders)s"
+UNCONFIRMED: Final = "the last %(pending)d message(s) to %(name)r may be lost: %(reason)s"
 
 MAX_LISTED_NAMES: Final = 20
 
@@ -68,7 +72,6 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes], limits: QueueLimits
     ) -> None:
         self.inbox = FairInbox(takes_turns=False)
-        self.dropped = 0
         self._limits = limits
         # The pulse has the heartbeat interval, and the timeout after which a silent peer is dead.
         self._pulse = setting("pulse", pulse, Pulse())
@@ -76,8 +79,6 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self._frame_limit = b"%d" % max(max_frame_bytes, -1)
         self._random_bytes = random_bytes
         self._heartbeat_at = math.inf
-        # Dropped messages cause no further warning before this time.
-        self._log_at = -math.inf
 
     @abstractmethod
     def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
@@ -136,10 +137,8 @@ class TwoWayMachine(PatternMachine[None], ABC):
 
     def drop(self, now: float, sender: str, reason: str) -> Effects:
         """Count and log a received message that the user will not get."""
-        self.dropped += 1
-        if now >= self._log_at:
-            self._log_at = now + LOG_AGAIN_S
-            logger.warning("a message from %r was dropped (%d so far): %.500r", sender, self.dropped, reason)
+        self.losses.add(DROPPED, sender=sender, reason=reason)
+        self.losses.report(now)
         return ()
 
     def _deliver(self, now: float, session: HubSession, body: Frames, size_bytes: int) -> Effects:
@@ -165,17 +164,19 @@ class TwoWayMachine(PatternMachine[None], ABC):
         unread = [entry for entry in self.inbox.take_all() if type(entry) is PeerMessage]
         if unread:
             senders = format_names({message.name for message in unread})
-            logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
+            self.losses.add_and_log(DISCARDED_UNREAD, len(unread), senders=senders)
+
+    def _report_unconfirmed(self, session: HubSession, reason: str, *, is_closing: bool) -> None:
+        """Warn of an ending session's unconfirmed messages. Unless this side closes, ``PeerLeft`` counts them."""
+        pending = session.count_pending()
+        if pending:
+            count = pending if is_closing else 0
+            self.losses.add_and_log(UNCONFIRMED, count, pending=pending, name=session.name, reason=reason)
 
     def _reject(self) -> Effects:
         """Ignore a message that violates the protocol, and count it in ``PatternMachine.refused``."""
         self.refused += 1
         return ()
-
-
-def warn_of_unconfirmed(session: HubSession, reason: str) -> None:
-    if session.count_pending():
-        logger.warning("the last %d message(s) to %r may be lost: %s", session.count_pending(), session.name, reason)
 
 
 def format_names(names: Iterable[str]) -> str:

@@ -20,6 +20,7 @@ Users hold a ``Handle``, which wraps a driver.
     multiplexing.py  retry bookkeeping for clients with many requests in flight
     listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
+    ineffective_options.py  warns of socket options that do not work in a pattern
     connections/     messages in transit, faults of connections, and bounded backlogs
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``

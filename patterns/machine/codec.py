@@ -17,6 +17,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, UsageError
 from zmesh.patterns.machine.frames import as_frame, is_buffer
 from zmesh.patterns.machine.generics import StaticGeneric
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import Frames
 
 logger = logging.getLogger("zmesh.patterns")
@@ -34,8 +35,7 @@ else:
 
     Value = TypeVar("Value")
 
-# Decoding errors are logged at most this often, so that a publisher with the wrong codec cannot flood the log.
-LOG_AGAIN_S: Final = 60.0
+UNDECODABLE: Final = "a message on the topic %(topic).200r was dropped: %(reason)r"
 # These are the numpy ``dtype.kind`` codes of arrays that can be rebuilt from a dtype name, a shape and raw bytes.
 PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
@@ -63,7 +63,6 @@ class FrameCodec(Generic[Value]):
         if not isinstance(max_frame_bytes, int):
             raise ConfigurationError(f"max_frame_bytes={max_frame_bytes!r} must be a whole number")
         self.limit_bytes = max_frame_bytes if max_frame_bytes >= 0 else math.inf
-        self._next_log_at = -math.inf
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
         """Convert a call's arguments to frames. Raises ``UsageError`` if they cannot be sent.
@@ -96,18 +95,16 @@ class FrameCodec(Generic[Value]):
         """Convert frames to the user's message. Raises ``PeerError`` if the frames are invalid for this codec."""
         return frames  # type: ignore[return-value]  # Without a codec, ``Value`` is ``Any``.
 
-    def decode_published(self, topic: bytes, frames: Frames) -> list[Any]:
+    def decode_published(self, topic: bytes, frames: Frames, losses: LossReporter) -> list[Any]:
         """Decode a published message, and return ``[value]``.
 
-        For an invalid message, log a warning and return ``[]``.
+        For an invalid message, report the loss and return ``[]``.
         """
         try:
             return [self.decode(frames)]
         except PeerError as error:
-            now = time.monotonic()
-            if now >= self._next_log_at:
-                self._next_log_at = now + LOG_AGAIN_S
-                logger.warning("a message on the topic %.200r was dropped: %r", topic, str(error))
+            losses.add(UNDECODABLE, topic=topic, reason=str(error))
+            losses.report(time.monotonic())
             return []
 
     def encode_frame(self, value: Any) -> bytes:

@@ -20,6 +20,7 @@ from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.frames import NOBLOCK
+from zmesh.patterns.machine.ineffective_options import warn_of_ineffective_options
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
@@ -42,8 +43,6 @@ UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000
 # ``receive_all`` stops after this long, which is enough to read a full backlog of small messages.
 MAX_RECEIVE_ALL_S: Final = 1.0
-# Each kind of warning is logged at most this often, so that a peer cannot flood the log.
-LOG_AGAIN_S: Final = 60.0
 # A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
 RECENT_S: Final = 60.0
 # This is the interval between checks for connection faults and for large messages that are still in transit.
@@ -51,6 +50,12 @@ SAMPLE_INTERVAL_S: Final = 0.2
 # Connections are also checked before each timeout is handled. This is the minimum interval between those checks.
 MIN_SAMPLE_INTERVAL_S: Final = 0.05
 CLOSED: Final = "this client or server was closed while the call was in progress"
+
+OVERFLOWED: Final = (
+    "%(owner)s dropped the oldest %(count)d message(s) on %(endpoint)s, because more than %(limit_mib)d MiB arrived "
+    "between two calls: call it more often, or %(advice)s"
+)
+OVERSIZED: Final = "%(messages_were)s dropped on %(endpoint)s: %(reason)s"
 
 
 class Driver(ABC, Generic[Item]):
@@ -87,13 +92,15 @@ class Driver(ABC, Generic[Item]):
         self._sockets: dict[str, PatternSocket] = {}  # Only open sockets are listed.
         self._has_sampled_socket = False
         self._sampled_at = 0.0
-        self._oversized = _OversizedMessages()
-        self._log_overflow_at = -math.inf
+        # A message that was dropped as too large may have been a reply, so the next timeout error mentions it.
+        self._oversized_reason = ""
+        self._oversized_at = -math.inf
         self._last_call_id = 0
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         # This is true in a forked child if a socket binds. The child must not even take the parent's unread items.
         self.belongs_to_parent = False
         self._abandoned_call_ids: list[int] = []  # These calls were in progress at the fork.
+        warn_of_ineffective_options(owner, configs.values())
 
     # -- what subclasses implement -------------------------------------------------------------------------------------
 
@@ -236,8 +243,7 @@ class Driver(ABC, Generic[Item]):
             if error.errno == zmq.EHOSTUNREACH:
                 self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
                 return False
-            # The send queue is full.
-            return self._sockets[effect.socket].start_buffering(effect.frames)
+            return self._sockets[effect.socket].handle_full_queue(effect.frames)
         return True
 
     # -- receiving messages, and handling timeouts ---------------------------------------------------------------------
@@ -463,34 +469,28 @@ class Driver(ABC, Generic[Item]):
         faults = dict.fromkeys(fault for pattern_socket in self._sockets.values() for fault in pattern_socket.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
-        drop_reason = self._oversized.take_recent_reason(self._now())
-        if drop_reason is not None:
-            error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {drop_reason}",)
+        if self._now() < self._oversized_at + RECENT_S:
+            self._oversized_at = -math.inf
+            error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {self._oversized_reason}",)
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
-        if now >= self._log_overflow_at and not self._machine.skips_messages:
-            self._log_overflow_at = now + LOG_AGAIN_S
-            logger.warning(
-                "%s dropped the oldest %d message(s) on %s, because more than %d MiB arrived between two calls: call "
-                "it more often, or %s",
-                self._owner,
+        if not self._machine.skips_messages:
+            self.losses.add(
+                OVERFLOWED,
                 overflow.messages,
-                self.endpoint(name),
-                overflow.limit_bytes / 2**20,
-                self._machine.backlog_advice,
+                endpoint=self.endpoint(name),
+                limit_mib=overflow.limit_bytes / 2**20,
+                advice=self._machine.backlog_advice,
             )
+            self.losses.report(now)
         self.perform(self._machine.overflowed(now, name))
 
     def _report_oversized(self, name: str, error: MessageTooLarge) -> None:
-        now = self._now()
-        self._oversized.add(now, str(error))
-        if now < self._oversized.log_at:
-            return
-        count = self._oversized.unlogged
-        dropped = "a message was" if count == 1 else f"{count} messages were"
-        logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
-        self._oversized.mark_logged(now)
+        self._oversized_at = self._now()
+        self._oversized_reason = str(error)
+        self.losses.add(OVERSIZED, endpoint=self.endpoint(name), reason=self._oversized_reason)
+        self.losses.report(self._oversized_at)
 
 
 class _HandlerCall(Generic[Item]):
@@ -515,31 +515,6 @@ class _HandlerCall(Generic[Item]):
                 current_caller.reset(self._token)
             except ValueError:  # The garbage collector may end an abandoned coroutine in another context.
                 pass
-
-
-class _OversizedMessages:
-    """The messages that were dropped as too large. One may have been a reply, so the next timeout error mentions it."""
-
-    def __init__(self) -> None:
-        self.unlogged = 0
-        self.log_at = -math.inf
-        self._last_dropped_at = -math.inf
-        self._last_reason: str | None = None
-
-    def add(self, now: float, reason: str) -> None:
-        self.unlogged += 1
-        self._last_dropped_at = now
-        self._last_reason = reason
-
-    def mark_logged(self, now: float) -> None:
-        self.unlogged = 0
-        self.log_at = now + LOG_AGAIN_S
-
-    def take_recent_reason(self, now: float) -> str | None:
-        """Return why the last message was dropped, if that was within ``RECENT_S``. Each reason is returned once."""
-        reason = self._last_reason
-        self._last_reason = None
-        return reason if now < self._last_dropped_at + RECENT_S else None
 
 
 def flush_and_close(socket: PatternSocket) -> None:

@@ -22,6 +22,11 @@ class _Tally:
     report_at: float = -math.inf
     details: dict[str, object] = field(default_factory=dict)
 
+    def take_unreported(self) -> int:
+        count = self.count - self.reported
+        self.reported += count
+        return count
+
 
 class LossReporter:
     """Counts the messages that one client, server or proxy has dropped, and warns of them.
@@ -34,8 +39,11 @@ class LossReporter:
 
         TOO_MANY_TOPICS = "%(owner)s dropped %(count)d message(s), because it has too many topics: raise max_topics="
 
-    ``owner`` is the public class name. ``count`` is the number of losses since this warning was last logged, and
-    ``total`` is the number of all losses. ``add`` and ``report`` write different fields, so they need no common lock.
+    ``owner`` is the public class name. ``count`` is the number of losses since this warning was last logged, which
+    ``messages_were`` has as a phrase, and ``total`` is the number of all losses. Where ZeroMQ does not tell how many
+    messages it has dropped, each occasion counts as one.
+
+    ``add`` and ``report`` write different fields, so they need no common lock.
     """
 
     def __init__(self) -> None:
@@ -52,20 +60,26 @@ class LossReporter:
         tally.count += count
         self.total += count
 
+    def add_and_log(self, warning: str, count: int, **details: object) -> None:
+        """Count and log a loss at once. Use this only for the end of a connection, which happens once for each peer."""
+        self.total += count
+        self._log(warning, count, details)
+
     def report(self, now: float) -> None:
         """Log each kind of loss that has happened again, unless it was logged within ``LOG_AGAIN_S``."""
         for warning, tally in list(self._tallies.items()):
             if tally.count > tally.reported and now >= tally.report_at:
                 tally.report_at = now + LOG_AGAIN_S
-                self._log(warning, tally)
+                self._log(warning, tally.take_unreported(), tally.details)
 
     def flush(self) -> None:
-        """Log all unreported losses, regardless of the rate limit."""
+        """Log all unreported losses, regardless of the rate limit. A warning that shows no number is not repeated."""
         for warning, tally in list(self._tallies.items()):
-            if tally.count > tally.reported:
-                self._log(warning, tally)
+            is_news = not tally.reported or any(f"%({key})" in warning for key in ("count", "messages_were", "total"))
+            if tally.count > tally.reported and is_news:
+                self._log(warning, tally.take_unreported(), tally.details)
 
-    def _log(self, warning: str, tally: _Tally) -> None:
-        count = tally.count - tally.reported
-        tally.reported += count
-        logger.warning(warning, {"owner": self.owner, "count": count, "total": self.total, **tally.details})
+    def _log(self, warning: str, count: int, details: dict[str, object]) -> None:
+        messages_were = "a message was" if count == 1 else f"{count} messages were"
+        values = {"owner": self.owner, "count": count, "messages_were": messages_were, "total": self.total}
+        logger.warning(warning, values | details)

@@ -60,6 +60,8 @@ _DEFAULT_OPTIONS: Final[Options] = {
 # With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
 # the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
 STALL_TIMEOUT_MS: Final = 5000
+# Warnings name this as the limit of a send queue, unless the pattern has an argument for it.
+SNDHWM_OPTION: Final = "options={zmq.SNDHWM: messages}"
 # Closing waits this long for unsent messages. ZeroMQ's default has no limit, so a program could hang on exit.
 LINGER_MS: Final = 1000
 # An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, handshakes can stall.
@@ -96,6 +98,10 @@ class SocketConfig:
     reports_departures: bool = False
     # If true, this XPUB disconnects a subscriber that is too many bytes behind. See connections/subscriber_queues.py.
     limits_subscriber_queues: bool = False
+    # If set, a message that finds a peer's send queue full is lost, and the warning says to raise this option.
+    queue_option: str = ""
+    # If true, this connecting socket sends replies. Unlike a client's requests, no caller learns of their loss.
+    sends_replies: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -109,6 +115,11 @@ class SocketConfig:
     @property
     def publishes(self) -> bool:
         return self.kind in (zmq.PUB, zmq.XPUB)
+
+    @property
+    def detects_full_subscribers(self) -> bool:
+        """Whether zmesh sets ``XPUB_NODROP``, without which ZeroMQ would drop messages for a full queue silently."""
+        return self.publishes and bool(self.queue_option) and not (self.options or {}).get(zmq.XPUB_NODROP)
 
     @property
     def linger_s(self) -> float:
@@ -171,7 +182,8 @@ class SocketConfig:
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
         if self.accepts_errors:
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
-        return {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {})}
+        required = {zmq.XPUB_NODROP: 1} if self.detects_full_subscribers else {}
+        return {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {}), **required}
 
     def reconnect(self, socket: Socket, endpoint: str) -> None:
         """Connect again to an endpoint that ZeroMQ has given up, unless the user's options restrict reconnecting."""

@@ -124,6 +124,7 @@ class WorkerHandle(Handle[list[bytes]], Generic[Value]):
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
+            sends_replies=True,
         )
         self._drive(machine, {QUEUE: config}, context)
 

@@ -12,12 +12,11 @@ import zmq
 from tests.patterns.peers import on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
 from tests.support.real_meshes import until
-from zmesh.base.system import TcpCounters, reports_unanswered_probes
+from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns import Certificate, Hub, PeerJoined, PeerLeft, PeerLost, PeerMessage, Pulse
-from zmesh.patterns.machine.connections import duplicate_ids
 from zmesh.patterns.machine.connections.departures import DepartureTracker
-from zmesh.patterns.machine.connections.publishers import LingerWatch
-from zmesh.patterns.machine.sockets import SocketConfig
+from zmesh.patterns.machine.connections.linger import LingerWatch
+from zmesh.patterns.machine.loss_reporter import LossReporter
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
 FOR_BARE_PEERS = {"bare_heartbeats": False, "pulse": Pulse(0.02, PATIENCE_S)}
@@ -126,7 +125,7 @@ def test_closing_warns_if_a_bare_peer_has_not_taken_the_last_messages(caplog):
 @pytest.mark.skipif(not reports_unanswered_probes(), reason="the test needs the TCP counters of Linux")
 @pytest.mark.parametrize("has_left", [False, True])
 def test_closing_does_not_warn_of_a_peer_that_has_left_before_zeromq_noticed(has_left, caplog):
-    watch = LingerWatch("Hub", "peer")
+    watch = LingerWatch(LossReporter(), "peer")
     with create_server(("127.0.0.1", 0)) as listener, create_connection(listener.getsockname()) as peer:
         accepted, _ = listener.accept()
         with accepted:
@@ -135,7 +134,7 @@ def test_closing_does_not_warn_of_a_peer_that_has_left_before_zeromq_noticed(has
                 peer.close()
                 assert select.select([accepted], [], [], PATIENCE_S)[0]
             # This period has ended before the first look, as it has under gevent or on a stalled machine.
-            watch.start(0.001)
+            watch.start(1e-9)
             watch.finish()
     assert ("may miss its last messages" in caplog.text) != has_left
 
@@ -146,7 +145,7 @@ class Router:
     def __init__(self):
         self.events = []
         self.message = None
-        self.tracker = DepartureTracker(self.new_receiver, self.read_events, {}, None)
+        self.tracker = DepartureTracker(self.new_receiver, self.read_events, {})
 
     def new_receiver(self, senders):
         def receive(flags):
@@ -196,43 +195,14 @@ def test_a_reused_descriptor_never_makes_a_connected_peer_depart(script, departe
     assert router.run("") == ""
 
 
-@pytest.mark.parametrize("bare_heartbeats", [True, False])
 @on_event_loop
-async def test_two_live_peers_with_one_routing_id_are_reported(bare_heartbeats, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(duplicate_ids, "IDLE_S", 0.1)
+async def test_of_two_peers_with_one_routing_id_only_the_newer_is_served(tmp_path):
     async with staged(True, tmp_path) as stage:
-        hub = await stage.open("Hub", ANYWHERE, bare_heartbeats=bare_heartbeats)
+        hub = await stage.open("Hub", ANYWHERE, **FOR_BARE_PEERS)
         await connect(stage, hub, zmq.DEALER, b"worker").send(b"first")
         assert [await hub.receive() for _ in range(2)] == [PeerJoined("worker"), PeerMessage("worker", [b"first"])]
         second = connect(stage, hub, zmq.DEALER, b"worker")
-        while "have the routing id b'worker'" not in caplog.text:
-            await second.send(b"second")
-            await hub.receive()
-
-
-def test_a_peer_that_is_replaced_before_its_short_first_message_is_read_is_noticed(monkeypatch, caplog):
-    monkeypatch.setattr("zmesh.base.process.hidden_conflicts.IDLE_S", 0)
-    counters = TcpCounters(100 + len(b"worker") + 2 + len(b"ready"), 100, has_send_queue=False)
-    monkeypatch.setattr(duplicate_ids.TrafficMeter, "read", lambda meter: counters)
-    warner = duplicate_ids.DuplicateIdWarner(SocketConfig(zmq.ROUTER, defaults={zmq.ROUTER_HANDOVER: 1}))
-    warner.accepted(7)
-    warner.accepted(8)
-    for _ in range(2):
-        warner.check({b"worker": 8})
-    assert "another peer has the same routing id" in caplog.text
-
-
-@pytest.mark.parametrize("ending", ["closes", "loses power", "stays"])
-def test_a_peer_that_restarts_is_no_duplicate(ending, monkeypatch, caplog):
-    monkeypatch.setattr(duplicate_ids, "IDLE_S", 0)
-    counters = TcpCounters(100, 100, has_send_queue=False, has_unacknowledged=ending == "loses power")
-    monkeypatch.setattr(duplicate_ids.TrafficMeter, "read", lambda meter: counters)
-    warner = duplicate_ids.DuplicateIdWarner(SocketConfig(zmq.ROUTER))
-    warner.accepted(7)
-    warner.check({b"worker": 7})
-    warner.accepted(8)
-    warner.heard(8, b"worker")
-    if ending == "closes":
-        warner.closed(7)
-    warner.check({})
-    assert ("routing id" in caplog.text) == (ending == "stays")
+        await second.send(b"second")
+        assert await hub.receive() == PeerMessage("worker", [b"second"])
+        await hub.send("worker", b"reply")
+        assert await second.recv() == b"reply"

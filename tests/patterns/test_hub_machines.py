@@ -218,7 +218,7 @@ def test_the_unread_messages_of_a_bare_dealer_are_limited_and_drops_are_counted(
         for _ in range(300):
             pair.hub.receive(pair.now, SOCKET, [b"drone", MEBIBYTE])
         assert pair.read(pair.hub).count(PeerMessage("drone", [MEBIBYTE])) == 256
-        assert pair.hub.dropped == rounds * 44
+        assert pair.hub.losses.total == rounds * 44
     assert caplog.text.count("256 MiB are unread") == 1
 
 

@@ -53,7 +53,7 @@ def test_topics_beyond_the_limit_are_dropped() -> None:
     assert len(machine.receive(0.0, SOURCES, [b"a", b"1"])) == 1
     assert machine.receive(0.0, SOURCES, [b"b", b"1"]) == []
     assert len(machine.receive(0.0, SOURCES, [b"a", b"2"])) == 1
-    assert machine.dropped == 1
+    assert machine.losses.total == 1
 
 
 def test_late_subscribers_of_a_plain_publisher_are_served() -> None:

@@ -13,7 +13,6 @@ import pytest
 import zmq
 
 from tests.patterns.peers import end, endpoint_of, free_endpoint, raw_socket, start
-from tests.support.real_meshes import until
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns import (
     AsyncMajordomoBroker,
@@ -396,20 +395,3 @@ def test_a_broker_has_one_endpoint() -> None:
         broker.run(for_s=0.001)
         assert broker.endpoint().startswith("tcp://127.0.0.1:")
         assert broker.statistics().workers == 0
-
-
-def test_the_broker_names_a_duplicate_routing_id_as_the_cause_of_missing_replies(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async def main() -> None:
-        endpoint = free_endpoint()
-        async with AsyncMajordomoBroker(endpoint, pulse=FAST):
-            with raw_socket(zmq.DEALER) as first, raw_socket(zmq.DEALER) as second:
-                for client in first, second:
-                    client.set(zmq.ROUTING_ID, b"4567-23C6")
-                    client.connect(endpoint)
-                    client.send_multipart([b"", b"MDPC01", b"mmi.service", b"echo"])
-                    await until(lambda: first.poll(0), "the first client is served")
-                await until(lambda: "has the same routing id" in caplog.text, "the cause is logged")
-
-    asyncio.run(main())

@@ -75,7 +75,7 @@ def test_message_above_the_limit_displaces_all_others() -> None:
     for _ in range(2):
         items = [item for body in (b"1", b"2", bytes(300)) for item in machine.receive(0.0, "feed", [body])]
         assert [machine.take() for _ in items] == [[bytes(300)], ()]
-    assert machine.dropped == 4
+    assert machine.losses.total == 4
 
 
 def test_subscriber_listens_for_a_publisher_that_connects() -> None:

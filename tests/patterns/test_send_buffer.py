@@ -7,6 +7,7 @@ from tests.patterns.peers import raw_socket
 from zmesh.patterns import MajordomoBroker, MajordomoWorker
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
+from zmesh.patterns.machine.loss_reporter import LossReporter
 
 # Over inproc, the two queues hold 2,000 messages together, and the kernel buffers none.
 PARTS = [b"%d" % number for number in range(2500)]
@@ -57,14 +58,17 @@ def test_a_broker_keeps_the_parts_that_its_client_has_not_read(context):
 
 def test_a_full_buffer_counts_what_it_drops_and_recovers(context):
     with raw_socket(zmq.DEALER, bind=ENDPOINT, context=context) as sender:
+        losses = LossReporter()
         buffer = SendBuffer(
-            lambda frames: sender.send_multipart(frames, zmq.NOBLOCK), held_bytes([b"1"]), is_router=False
+            lambda frames: sender.send_multipart(frames, zmq.NOBLOCK), held_bytes([b"1"]), losses, is_router=False
         )
         buffer.send([b"1"])
         with pytest.raises(zmq.Again):
             buffer.send([b"2"])
-        assert buffer.dropped == 1
+        assert losses.total == 1
         with raw_socket(zmq.DEALER, connect=ENDPOINT, context=context) as receiver:
             buffer.flush_for(20.0)
             assert receiver.recv() == b"1"
         assert buffer.add([b"3"])
+        buffer.discard()
+        assert losses.total == 2

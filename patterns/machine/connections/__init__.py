@@ -5,10 +5,10 @@ traffic.py         detects a large message in transit, so that a slow link does 
 monitor.py         records the last fault of each connection, for timeout errors and for the log
 stalls.py          tells a slow reader from an unreachable host, and decides when to close its connection
 departures.py      finds the peers of a ROUTER whose connections have closed, without sending to them
-duplicate_ids.py   warns of two peers with one routing id
 losses.py          counts the queued messages that are lost with a connection
-publishers.py      warns of the messages that a publisher loses when it closes, or while it reconnects
 subscriber_queues.py  disconnects a subscriber that is too many bytes behind
+linger.py          reports the messages that are not sent before a socket closes
+outages.py         reports the messages that a publisher loses while it reconnects
 send_buffer.py     holds the parts of a streamed reply that exceed ZeroMQ's queue
 backlog.py         limits the memory of messages that arrive while a synchronous program is busy with other work
 """

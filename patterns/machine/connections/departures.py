@@ -32,8 +32,7 @@ class DepartureTracker:
     others as departed.
 
     ``new_receiver(senders)`` returns a function that receives a message, and records its descriptor in ``senders``.
-    ``read_events`` calls ``accepted`` and ``closed``. ``recent_senders`` also gets each sender's descriptor,
-    and ``on_new_sender(descriptor, routing_id)`` is called when a sender is attributed to another connection.
+    ``read_events`` calls ``accepted`` and ``closed``. ``recent_senders`` also gets each sender's descriptor.
     """
 
     def __init__(
@@ -41,13 +40,11 @@ class DepartureTracker:
         new_receiver: Callable[[dict[bytes, int]], Receiver],
         read_events: Callable[[], None],
         recent_senders: dict[bytes, int] | None,
-        on_new_sender: Callable[[int, bytes], None] | None,
     ) -> None:
         self._last_sender: dict[bytes, int] = {}
         self._receive = new_receiver(self._last_sender)
         self._read_events = read_events
         self._recent_senders = recent_senders
-        self._on_new_sender = on_new_sender
         self._drains = 0
         # The value is None if the descriptor's last connection has closed.
         self._connections: dict[int, _OpenConnection | None] = {}
@@ -104,8 +101,6 @@ class DepartureTracker:
             self._departed.pop(routing_id, None)
             self._connection_of[routing_id] = connection
             connection.senders.add(routing_id)
-            if self._on_new_sender is not None:
-                self._on_new_sender(descriptor, routing_id)
         if len(connection.senders) > 1 and self._drains > connection.drains:
             self._mark_departed(connection, connection.senders - {routing_id})
 

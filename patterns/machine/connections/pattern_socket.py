@@ -19,10 +19,10 @@ import zmq
 from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.departures import DepartureTracker
-from zmesh.patterns.machine.connections.duplicate_ids import DuplicateIdWarner
+from zmesh.patterns.machine.connections.linger import LingerWatch
 from zmesh.patterns.machine.connections.losses import LossCounter
-from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
-from zmesh.patterns.machine.connections.publishers import LingerWatch, OutageWarner
+from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
+from zmesh.patterns.machine.connections.outages import OutageWarner
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.subscriber_queues import SubscriberQueues
@@ -40,7 +40,10 @@ from zmesh.patterns.machine.protocol import ConnectionHealth, Frames, PatternMac
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, SocketConfig
 
-WARNING_INTERVAL_S: Final = 60.0
+QUEUE_FULL: Final = (
+    "%(owner)s dropped at least %(count)d message(s), because a receiver was too slow and its queue was full: raise "
+    "%(option)s"
+)
 
 
 class PatternSocket:
@@ -53,7 +56,7 @@ class PatternSocket:
     ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message. They normally
     lead straight to ZeroMQ, and are redirected so that no message overtakes a buffered one:
 
-    - When ZeroMQ's queue is full, ``start_buffering`` points ``send`` at the send buffer, until a periodic check has
+    - When ZeroMQ's queue is full, ``handle_full_queue`` points ``send`` at the send buffer, until a periodic check has
       emptied that. ``_choose_sender`` makes every such switch.
     - When ``drain`` has moved messages to the backlog, ``receive`` reads from there, until it finds the backlog empty.
     """
@@ -96,17 +99,10 @@ class PatternSocket:
         self._backlog: Backlog | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
-        self._warn_of_drops_at = 0.0
-        self._owner = owner  # Warnings name this as the user of the socket.
-        # These two warn of the messages that a publisher loses when it closes, and while it reconnects.
+        self._losses = machine.losses
+        # These two report the messages that are lost when the socket closes, and while a publisher reconnects.
         self._linger_watch: LingerWatch | None = None
         self._outage_warner: OutageWarner | None = None
-
-        self._duplicate_ids: DuplicateIdWarner | None = None
-        # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
-        listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
-        if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
-            self._duplicate_ids = DuplicateIdWarner(config)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -128,22 +124,26 @@ class PatternSocket:
         wants_stall_detector = needs_stall_limit and reports_unanswered_probes()
         has_outgoing_connections = any(not status.endpoint.startswith("inproc:") for status in self._endpoint_statuses)
 
-        watches_peers = self._duplicate_ids is not None or config.reports_departures
+        # A subscriber sends only subscriptions, and a client's caller learns of a lost request from an exception.
+        is_server = bool(config.bind) and config.kind not in (zmq.SUB, zmq.XSUB)
+        wants_linger_watch = is_server or config.publishes or config.sends_replies
+        has_incoming_connections = any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind))
+
+        watches_peers = config.reports_departures or (wants_linger_watch and has_incoming_connections)
         if watches_peers or wants_stall_detector or has_outgoing_connections:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
-        if config.publishes and any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind)):
-            self._monitor = self._monitor or SocketMonitor.attach(socket)
-        if config.bind and self._machine.is_two_way and self._monitor is not None:
-            self._linger_watch = LingerWatch(self._owner, "peer")
-        if config.publishes and self._monitor is not None:
-            self._linger_watch = LingerWatch(self._owner)
-            # A user who sets ``IMMEDIATE`` has chosen what happens during an outage.
-            if has_outgoing_connections and socket.get(zmq.IMMEDIATE) and zmq.IMMEDIATE not in (config.options or {}):
-                self._outage_warner = OutageWarner(self._owner, self._endpoint_statuses)
+        if wants_linger_watch and self._monitor is not None:
+            self._linger_watch = LingerWatch(self._losses, "subscriber" if config.publishes else "peer")
+        # A user who sets ``IMMEDIATE`` has chosen what happens during an outage.
+        drops_in_outages = (
+            config.publishes and socket.get(zmq.IMMEDIATE) and zmq.IMMEDIATE not in (config.options or {})
+        )
+        if drops_in_outages and has_outgoing_connections and self._monitor is not None:
+            self._outage_warner = OutageWarner(self._losses, self._endpoint_statuses)
 
         if wants_stall_detector and self._monitor is not None:
-            self._stall_detector = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
+            self._stall_detector = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)), self._losses)
             self._loss_counter = LossCounter() if config.kind == zmq.PUSH else None
         elif needs_stall_limit:
             # Stalls cannot be detected here, so fall back on the kernel's own timeout.
@@ -161,7 +161,8 @@ class PatternSocket:
         # A user who sets ``SNDHWM`` has chosen the queue's limit, so no buffer is added to it.
         if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
             is_router = self.config.kind == zmq.ROUTER
-            self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
+            limit_bytes = self.config.send_buffer_bytes
+            self._send_buffer = SendBuffer(self._send_to_socket, limit_bytes, self._losses, is_router=is_router)
         self._choose_sender()
 
     def _prepare_receiving(self) -> None:
@@ -170,8 +171,7 @@ class PatternSocket:
         # For the meters, receiving records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
         if self.config.reports_departures:
-            on_new_sender = None if self._duplicate_ids is None else self._duplicate_ids.heard
-            self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders, on_new_sender)
+            self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders)
             self.receive = self._departures.receive
         elif self._subscriber_queues is not None:
             self.receive = self._subscriber_queues.receive
@@ -216,6 +216,8 @@ class PatternSocket:
             status.reset()
         self._close_monitor()
         self._backlog = None
+        if self._send_buffer is not None and linger_ms is None:
+            self._send_buffer.discard()
         if self._linger_watch is not None and linger_ms is None:
             self._linger_watch.start(self.config.linger_s)
         self.socket.close(linger_ms)
@@ -242,13 +244,7 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
-            for observer in (
-                self._duplicate_ids,
-                self._stall_detector,
-                self._loss_counter,
-                self._departures,
-                self._subscriber_queues,
-            ):
+            for observer in (self._stall_detector, self._loss_counter, self._departures, self._subscriber_queues):
                 if observer is None:
                     continue
                 if event == zmq.Event.ACCEPTED:
@@ -308,8 +304,6 @@ class PatternSocket:
         self._maintain_connections()
         self.report_departures()
         if self._peer_meters is not None:
-            if self._duplicate_ids is not None:
-                self._duplicate_ids.check(self._peer_meters.seen)
             progress = list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
             if self.config.reports_departures and self._stall_detector is not None:
                 self._report_unanswered(self._peer_meters, self._stall_detector)
@@ -360,18 +354,37 @@ class PatternSocket:
         if self._loss_counter is not None:
             self._machine.count_lost(self.name, self._loss_counter.take_lost())
         if self._send_buffer is not None:
-            self._flush_send_buffer(now, self._send_buffer)
+            self._send_buffer.flush()
+            self._choose_sender()
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
-    def start_buffering(self, frames: Frames) -> bool:
-        """Buffer the first message that ZeroMQ's queue has refused. Returns False if the message is lost."""
-        if self._send_buffer is None or not self._send_buffer.is_empty:
+    def handle_full_queue(self, frames: Frames) -> bool:
+        """Buffer a message that ZeroMQ's queue has refused, or report its loss. Returns False if nobody gets it."""
+        if self._send_buffer is None:
+            if self.config.queue_option:
+                self._losses.add(QUEUE_FULL, option=self.config.queue_option)
+            if self.config.detects_full_subscribers:
+                self._publish_to_others(frames)
+                return True
+            return False
+        if not self._send_buffer.is_empty:
             return False
         is_buffered = self._send_buffer.add(frames)
         if is_buffered:
             self._choose_sender()
         return is_buffered
+
+    def _publish_to_others(self, frames: Frames) -> None:
+        """Send a message to the subscribers that have room.
+
+        ZeroMQ then skips the full ones until they have caught up. It does not tell how many more messages they miss.
+        """
+        try:
+            self.socket.set(zmq.XPUB_NODROP, 0)
+            self.send(frames)
+        finally:
+            self.socket.set(zmq.XPUB_NODROP, 1)
 
     @property
     def has_buffered_messages(self) -> bool:
@@ -383,20 +396,6 @@ class PatternSocket:
             # Sending fails if the context has been terminated.
             with suppress(zmq.ZMQError):
                 self._send_buffer.flush_for(timeout_s)
-
-    def _flush_send_buffer(self, now: float, buffer: SendBuffer) -> None:
-        buffer.flush()
-        self._choose_sender()
-        if buffer.dropped and now >= self._warn_of_drops_at:
-            logger.warning(
-                "%s dropped %d message(s), because more than %d MiB were waiting to be sent: stream more slowly, or "
-                "use Transfer, which has flow control",
-                self._owner,
-                buffer.dropped,
-                self.config.send_buffer_bytes // 2**20,
-            )
-            buffer.dropped = 0
-            self._warn_of_drops_at = now + WARNING_INTERVAL_S
 
     def _choose_sender(self) -> None:
         """Point ``send`` at the send buffer while that has messages, and otherwise at the socket."""

@@ -11,17 +11,29 @@ from typing import Final
 import zmq
 
 from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import Frames
 
 # A ROUTER cannot be polled for room in one peer's queue, so closing retries at this interval.
 FLUSH_INTERVAL_S: Final = 0.002
 
+BUFFER_FULL: Final = (
+    "%(owner)s dropped %(count)d message(s), because more than %(limit_mib)d MiB were waiting to be sent: stream more "
+    "slowly, or use Transfer, which has flow control"
+)
+NOT_FLUSHED: Final = (
+    "%(owner)s dropped %(count)d message(s) that were still waiting to be sent when it closed its socket: pass "
+    "options={zmq.LINGER: milliseconds} to wait longer, or -1 for no limit"
+)
+
 
 class SendBuffer:
     """Keeps each peer's messages in order. ``limit_bytes`` applies to all peers together."""
 
-    def __init__(self, send: Callable[[Frames], None], limit_bytes: int, *, is_router: bool) -> None:
-        self.dropped = 0
+    def __init__(
+        self, send: Callable[[Frames], None], limit_bytes: int, losses: LossReporter, *, is_router: bool
+    ) -> None:
+        self._losses = losses
         self._send = send
         self._limit_bytes = limit_bytes
         self._is_router = is_router
@@ -49,7 +61,7 @@ class SendBuffer:
         """Buffer a message that ZeroMQ has refused. Returns False if the buffer is full too."""
         size_bytes = held_bytes(frames)
         if self._size_bytes + size_bytes > self._limit_bytes:
-            self.dropped += 1
+            self._losses.add(BUFFER_FULL, limit_mib=self._limit_bytes // 2**20)
             return False
         self._size_bytes += size_bytes
         self._queues.setdefault(frames[0] if self._is_router else b"", deque()).append(frames)
@@ -66,6 +78,12 @@ class SendBuffer:
         while self._queues and time.monotonic() < until:
             time.sleep(FLUSH_INTERVAL_S)
             self.flush()
+
+    def discard(self) -> None:
+        """Drop the buffered messages, because the socket is closing."""
+        self._losses.add(NOT_FLUSHED, sum(map(len, self._queues.values())))
+        self._queues.clear()
+        self._size_bytes = 0
 
     def _flush_peer(self, peer: bytes) -> None:
         queue = self._queues[peer]

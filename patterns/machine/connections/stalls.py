@@ -9,7 +9,6 @@ like a power loss, so even an unreachable peer keeps its queue for a while, unle
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Collection
 from contextlib import suppress
@@ -20,9 +19,8 @@ import zmq
 from zmesh.base.system import limit_probe_interval
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import Frames
-
-logger = logging.getLogger("zmesh.patterns")
 
 CHECK_INTERVAL_S: Final = 0.4
 # A peer is unreachable after its host has answered nothing for this long. Noticing that can take about a second more.
@@ -36,6 +34,8 @@ STALLED_PROBE_INTERVAL_S: Final = 1.0
 # The kernel's default interval is restored once a peer is unreachable. The kernel closes a connection after 15
 # unanswered probes, so with one probe per second, the queue would be lost long before ``MAX_OUTAGE_S``.
 USUAL_PROBE_INTERVAL_S: Final = 120.0
+
+DISCONNECTED: Final = "%(host)s was disconnected from port %(port)d, and its queue was dropped: %(reason)s"
 
 
 class _AcceptedConnection:
@@ -73,11 +73,11 @@ class _AcceptedConnection:
         is_in_doubt = self.stalled_s > 0 and self.unanswered_s < UNREACHABLE_S
         self._set_probe_interval(STALLED_PROBE_INTERVAL_S if is_in_doubt else USUAL_PROBE_INTERVAL_S)
 
-    def abort(self, reason: str) -> None:
+    def abort(self, losses: LossReporter, reason: str) -> None:
         """Discard the unsent data, and make ZeroMQ close the connection."""
         with suppress(OSError):
             host, port = self.meter.abort()
-            logger.warning("%s was disconnected from port %d, and its queue was dropped: %s", host, port, reason)
+            losses.add_and_log(DISCONNECTED, 1, host=host, port=port, reason=reason)
 
     def _set_probe_interval(self, interval_s: float) -> None:
         if interval_s != self._probe_interval_s:
@@ -92,7 +92,8 @@ class StallDetector:
     ``kind`` is the socket's ZeroMQ type, and ``max_queued`` is its high-water mark.
     """
 
-    def __init__(self, kind: int, max_queued: int) -> None:
+    def __init__(self, kind: int, max_queued: int, losses: LossReporter) -> None:
+        self._losses = losses
         self._is_round_robin = kind in (zmq.PUSH, zmq.DEALER)
         self._is_publisher = kind in (zmq.PUB, zmq.XPUB)
         self._max_queued = max_queued or math.inf
@@ -139,10 +140,12 @@ class StallDetector:
             limit_s = UNREACHABLE_S if holds_up_work else MAX_OUTAGE_S
             if connection.unanswered_s >= limit_s:
                 connection.abort(
-                    f"it was unreachable for {connection.unanswered_s:.0f} s (check its power and network)"
+                    self._losses,
+                    f"it was unreachable for {connection.unanswered_s:.0f} s (check its power and network)",
                 )
             elif connection.stalled_s >= UNREACHABLE_S and connection.queued_bytes > MAX_STALLED_BYTES:
                 connection.abort(
+                    self._losses,
                     f"it read nothing while {connection.queued_messages} messages of more than "
-                    f"{MAX_STALLED_BYTES // 2**20} MiB in total were published (check whether it hangs)"
+                    f"{MAX_STALLED_BYTES // 2**20} MiB in total were published (check whether it hangs)",
                 )

@@ -16,7 +16,7 @@ from tests.patterns.peers import endpoint_of, free_endpoint, on_event_loop, raw_
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
 from tests.support.real_meshes import until
 from zmesh.patterns import RequestTimeout
-from zmesh.patterns.machine.connections.publishers import OUTAGE_CHECK_S
+from zmesh.patterns.machine.connections.outages import OUTAGE_CHECK_S
 
 pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
 

@@ -85,12 +85,9 @@ class IgnoredPeers:
 
     The socket's owner reports each TCP connection by its file descriptor: ``accepted`` when it opens, ``heard`` when it
     delivers a message, and ``closed`` when it ends. It calls ``find`` regularly.
-
-    ``usual_id_bytes`` is the length of the id that a peer may have although no such peer has been heard yet.
     """
 
-    def __init__(self, *, uses_curve: bool, usual_id_bytes: int = USUAL_ID_BYTES) -> None:
-        self._usual_id_bytes = usual_id_bytes
+    def __init__(self, *, uses_curve: bool) -> None:
         self._surplus_bytes = CURVE_SURPLUS_BYTES if uses_curve else 0
         # This stays 0 until a peer has chosen its own routing id. The ids that libzmq assigns never conflict.
         self._longest_id_bytes = 0
@@ -106,7 +103,7 @@ class IgnoredPeers:
     def heard(self, descriptor: int, routing_id: bytes) -> None:
         self._unheard.pop(descriptor, None)
         if is_chosen(routing_id):
-            self._longest_id_bytes = max(self._longest_id_bytes, len(routing_id), self._usual_id_bytes)
+            self._longest_id_bytes = max(self._longest_id_bytes, len(routing_id), USUAL_ID_BYTES)
 
     def find(self, now: float, counters_of: Callable[[int], TcpCounters | None]) -> list[int]:
         """The connections that seem to be ignored. This reads no counters until a peer has chosen an id."""
