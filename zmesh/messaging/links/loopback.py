@@ -21,7 +21,7 @@ from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import MessageFailed, NetworkError
-from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.dispatcher import MAILBOX_KINDS, RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import Label, Origin, Outbox, Route
@@ -108,7 +108,11 @@ class LocalOutbox(Outbox):
         # Update this before any handler runs. A handler may send further records, which belong to the next delivery.
         self._first_undelivered = self.next_record
         self._runtime.statistics.messages_sent += self._first_undelivered - number
+        began_at = self._runtime.clock()
         for record_group, first in _urgent_first(record_groups, number):
+            if record_group.ttl_ms and len(record_groups) > 1 and record_group.kind in MAILBOX_KINDS:
+                # The handlers of earlier groups may have blocked. A negative TTL has expired, but 0 means no limit.
+                record_group.ttl_ms = record_group.ttl_ms - int((self._runtime.clock() - began_at) * 1000) or -1
             # Each message is charged the average size of its group's messages.
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)

@@ -471,7 +471,10 @@ class Mailbox:
                 self._unmetered_bytes -= batch.credit_bytes
             else:
                 self.running_bytes -= batch.credit_bytes
-            self.backlog.return_credit(batch, 1)
+            if batch.is_buffered:
+                self.backlog.return_credit(batch, 1)
+            else:  # This saves two calls.
+                batch.credit_window.release(batch.credit_bytes)
         if self._is_saturated:
             self._is_saturated = self._reaches_limit(batch)
         if self._batches.length and not self._is_backlog_scheduled:
@@ -513,11 +516,12 @@ class Mailbox:
         for message in batch.messages:
             try:
                 result = handler(message)
-                if always_awaitable or (result is not None and inspect.isawaitable(result)):
-                    call.message = message
-                    result = await result  # type: ignore[misc]  # awaitable, as just seen
-                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
-                    self._outcomes.discard_result(message, result)
+                if result is not None:
+                    if always_awaitable or inspect.isawaitable(result):
+                        call.message = message
+                        result = await result  # type: ignore[misc]  # awaitable, as just seen
+                    if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                        self._outcomes.discard_result(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
                 self._report_interruption(batch, message, error, call)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
@@ -660,6 +664,10 @@ class Mailbox:
         backlog = self.backlog
         quota = self._start_quota
         turns = self.turns
+        if not turns.calls_to_watch:
+            # Timing the steps of a flood would cost a call per message. ``may_have_blocked`` needs none.
+            body: Any = call.task.get_coro()  # type: ignore[union-attr]  # The caller runs in this task.
+            body.send = body.coroutine.send
         last_taken_from: Batch | None = None  # ``call.batch`` cannot tell this, because it may be a copy.
         while True:
             waiting = self._batches.peek_if_uniform()

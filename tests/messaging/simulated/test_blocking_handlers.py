@@ -1,0 +1,291 @@
+"""TTL, priority, overflow and deadlines hold for a handler that blocks the event loop."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from tests.support import directed as support
+from tests.support.blocking_loops import BlockingProcess
+from tests.support.directed import DirectedNode
+from zmesh import LossCause, MessagePriority, Overflow, RequestTimeout
+
+directed = partial(support.directed, longest_s=4000)
+ARM = 2
+CRITICAL = MessagePriority.CRITICAL
+STYLES = ["plain", "computes", "computes and awaits", "awaits and computes"]
+
+
+class Robot:
+    """The node "robot" has agents that block for each payload that begins with "move". "desk" sends to them."""
+
+    def __init__(self, mesh, call_s=0.2):
+        self.mesh = mesh
+        self.call_s = call_s
+        self.calls = []
+        self.sent_at = {}
+
+    async def start(self, style="plain", is_local=False, agents=(ARM,), **options):
+        self.style = style
+        self.node = DirectedNode(self.mesh, "robot")
+        self.mesh.world.add("robot", partial(BlockingProcess, main=self.node.main))
+        await self.node.start()
+        self.mesh.nodes.append(self.node)
+        self.desk = self.node if is_local else await self.mesh.node("desk")
+        self.sender = await self.desk.agent(1, handler=lambda message: None)
+        for agent_id in agents:
+            self.agent = await self.node.agent(agent_id, handler=self.work if style == "plain" else self.run, **options)
+            await self.node.call(self.agent.join_group, "arms")
+            await self.desk.call(self.desk.network.registry.wait_for_agent, agent_id)
+        await asyncio.sleep(2.0)
+        return self
+
+    def work(self, message):
+        self.calls.append((message.payload.decode(), self.mesh.now))
+        if message.payload.startswith(b"move"):
+            self.node.host.process.block(self.call_s)
+
+    async def run(self, message):
+        if self.style == "awaits and computes":
+            await asyncio.sleep(0)
+        self.work(message)
+        if self.style == "computes and awaits":
+            await asyncio.sleep(0)
+
+    def send(self, *payloads, kind="direct", to=(ARM,), after_s=0.0, **options):
+        """Send the payloads in one frame, to each of the agents in turn."""
+
+        # The test cannot run during a call, so the desk keeps the time.
+        async def send_all():
+            await asyncio.sleep(after_s)
+            for number, payload in enumerate(payloads):
+                self.sent_at[payload] = self.mesh.now
+                if kind == "group":
+                    await self.sender.publish("arms", payload.encode(), **options)
+                elif kind == "broadcast":
+                    await self.sender.broadcast(payload.encode(), **options)
+                else:
+                    await self.sender.send(to[number % len(to)], payload.encode(), durable=kind == "durable", **options)
+
+        return self.desk.call(send_all)
+
+    def stream(self, count, **options):
+        """Send four moves in the time of each call."""
+        for number, payload in enumerate(moves(count)):
+            self.send(payload, after_s=number * self.call_s / 4, **options)
+
+    async def calls_before_stop(self, after_s, **options):
+        """Send an urgent message after ``after_s``, and count the calls that begin between then and its own."""
+        due_at = self.mesh.now + after_s
+        self.send("stop", priority=CRITICAL, after_s=after_s, **options)
+        await self.mesh.until(lambda: "stop" in self.payloads, 100.0)
+        return sum(at > due_at for _, at in self.calls[: self.payloads.index("stop")])
+
+    async def until_called(self, count):
+        await self.mesh.until(lambda: len(self.calls) == count, 100.0)
+
+    @property
+    def ages_s(self):
+        return [at - self.sent_at[payload] for payload, at in self.calls]
+
+    @property
+    def payloads(self):
+        return [payload for payload, _ in self.calls]
+
+
+def moves(count):
+    return [f"move {number}" for number in range(count)]
+
+
+# -- priorities --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("call_s", [0.002, 0.2, 2.0])
+@pytest.mark.parametrize("style", STYLES)
+@directed
+async def test_an_urgent_message_overtakes_a_stream_and_nothing_is_lost(mesh, style, call_s):
+    # Calls that block after an ``await`` are started one by one only from 5 ms on.
+    robot = await Robot(mesh, max(call_s, 0.005) if style == "awaits and computes" else call_s).start(style)
+    robot.stream(40)
+    assert await robot.calls_before_stop(10.5 * robot.call_s) <= 2
+    await robot.until_called(41)
+    assert [payload for payload in robot.payloads if payload != "stop"] == moves(40)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("kind", ["direct", "group", "broadcast", "durable"])
+@directed
+async def test_an_urgent_message_overtakes_the_rest_of_a_frame(mesh, kind, is_local):
+    robot = await Robot(mesh).start(is_local=is_local)
+    robot.send(*["quick"] * 100, *moves(20), kind=kind)
+    assert await robot.calls_before_stop(0.5, kind="group" if kind == "group" else "direct") <= 2
+    await robot.until_called(121)
+    assert [payload for payload in robot.payloads if payload.startswith("move")] == moves(20)
+
+
+@pytest.mark.parametrize("style", STYLES)
+@directed
+async def test_an_urgent_message_overtakes_after_a_flood_of_quick_calls(mesh, style):
+    robot = await Robot(mesh).start(style, concurrency=1)
+    robot.send(*["quick"] * 100, *moves(20))
+    assert await robot.calls_before_stop(0.1) <= 2
+
+
+@pytest.mark.parametrize("style", STYLES[:3])
+@directed
+async def test_an_urgent_message_does_not_wait_for_each_blocking_agent_of_its_node(mesh, style):
+    agents = range(ARM, ARM + 6)
+    robot = await Robot(mesh).start(style, agents=agents)
+    robot.send(*["quick"] * 12, to=agents)
+    await asyncio.sleep(1.0)
+    robot.send(*moves(60), to=agents)
+    assert await robot.calls_before_stop(1.5) <= 2
+
+
+@directed
+async def test_urgent_messages_for_one_blocking_agent_do_not_starve_another(mesh):
+    robot = await Robot(mesh).start(agents=(ARM, ARM + 1))
+    robot.send(*moves(3), to=[ARM + 1])
+    robot.send(*["move urgently"] * 40, priority=CRITICAL)
+    await robot.until_called(43)
+    assert robot.payloads.index("move 2") < 30
+
+
+# -- TTLs and deadlines ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("style", STYLES)
+@directed
+async def test_commands_expire_behind_a_blocking_handler(mesh, style):
+    robot = await Robot(mesh).start(style)
+    robot.stream(40, ttl_ms=500)
+    await asyncio.sleep(10.0)
+    assert max(robot.ages_s) < 0.55
+    assert len(robot.calls) + robot.node.statistics.lost_expired == 40
+
+
+@directed
+async def test_a_local_message_expires_while_another_agent_blocks(mesh):
+    robot = await Robot(mesh).start(is_local=True, agents=(ARM, ARM + 1))
+
+    async def send():
+        await robot.sender.send(ARM, b"move")
+        await robot.sender.send(ARM + 1, b"brief", ttl_ms=150)
+        await robot.sender.send(ARM + 1, b"patient", ttl_ms=250)
+
+    await robot.desk.call(send)
+    await asyncio.sleep(1.0)
+    assert robot.payloads == ["move", "patient"]
+
+
+@directed
+async def test_requests_of_one_frame_are_answered_one_by_one_until_their_deadline(mesh):
+    robot = await Robot(mesh).start()
+
+    async def ask():
+        requests = [robot.sender.request(ARM, b"move", timeout_s=0.7) for _ in range(10)]
+        return await asyncio.gather(*requests, return_exceptions=True)
+
+    replies = await robot.desk.call(ask)
+    await asyncio.sleep(3.0)
+    assert [isinstance(reply, RequestTimeout) for reply in replies] == [False] * 3 + [True] * 7
+    assert len(robot.calls) == 4
+
+
+# -- overflow ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["direct", "group"])
+@pytest.mark.parametrize("style", STYLES)
+@directed
+async def test_a_mailbox_of_one_keeps_only_the_newest_message(mesh, style, kind):
+    robot = await Robot(mesh).start(style, mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    robot.stream(40, kind=kind)
+    await asyncio.sleep(10.0)
+    assert robot.payloads[-1] == "move 39"
+    # Only the second slow call shows that the handler blocks.
+    assert max(robot.ages_s[2:-1]) < 0.06
+    assert len(robot.calls) + robot.node.statistics.lost_overflow == 40
+
+
+@pytest.mark.parametrize(
+    ("overflow", "kept"), [(Overflow.DROP_OLDEST, 19), (Overflow.DROP_NEWEST, 2), (Overflow.FAIL, 2)]
+)
+@directed
+async def test_overflow_applies_to_the_rest_of_a_frame(mesh, overflow, kept):
+    robot = await Robot(mesh, 0.006).start(mailbox_limit=1, overflow=overflow)
+    await robot.send(*moves(20))
+    await asyncio.sleep(1.0)
+    assert robot.payloads == ["move 0", "move 1", f"move {kept}"]
+    assert {loss.cause for loss in robot.node.network.losses()} == {LossCause.OVERFLOW}
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@directed
+async def test_a_quick_handler_gets_a_whole_burst_although_single_calls_are_delayed(mesh, is_local):
+    robot = await Robot(mesh).start(is_local=is_local, mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    for number in range(3):
+        robot.send(*(["move"] + ["quick"] * 20) * 2, after_s=0.1 * number)
+    await asyncio.sleep(2.0)
+    assert len(robot.calls) == 126
+
+
+@directed
+async def test_calls_below_five_milliseconds_get_a_whole_burst(mesh):
+    robot = await Robot(mesh, 0.004).start(mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    await robot.send(*moves(50))
+    await asyncio.sleep(1.0)
+    assert robot.payloads == moves(50)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("style", STYLES)
+@directed
+async def test_a_small_blocking_mailbox_does_not_slow_a_control_loop(mesh, style, is_local):
+    robot = await Robot(mesh).start(style, is_local, mailbox_limit=1)
+
+    async def control():
+        longest_s = 0.0
+        for number in range(20):
+            began_at = mesh.now
+            for _ in range(2):
+                await robot.sender.send(ARM, b"move %d" % number)
+            longest_s = max(longest_s, mesh.now - began_at)
+            await asyncio.sleep(0.05)
+        return longest_s
+
+    assert await robot.desk.call(control) == 0.0
+    await robot.until_called(40)
+
+
+# -- stops -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("ending", ["leave", "close"])
+@directed
+async def test_messages_that_wait_only_for_their_turn_are_handled_before_a_stop(mesh, ending, is_local):
+    robot = await Robot(mesh).start(is_local=is_local)
+    robot.send(*moves(30))
+    await asyncio.sleep(0.1)
+    await (robot.node.leave() if ending == "leave" else robot.node.call(robot.agent.close))
+    assert robot.payloads == moves(30)
+
+
+@directed
+async def test_a_handler_that_closes_its_own_agent_drops_the_messages_that_it_has_overtaken(mesh):
+    robot = Robot(mesh)
+
+    async def run(message):
+        robot.work(message)
+        if message.payload == b"stop":
+            robot.node.host.process.block(0.2)
+            await asyncio.sleep(0)
+            await robot.agent.close()
+
+    robot.run = run
+    await robot.start("computes")
+    robot.send(*moves(30))
+    await robot.calls_before_stop(0.5)
+    await asyncio.sleep(10.0)
+    assert len(robot.calls) < 8
