@@ -36,7 +36,7 @@ help:
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   install other libraries, compare with them, and write perf/results/comparison.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
-	@echo 'make crashes   kill, suspend and partition real nodes for 30 minutes, and check their guarantees'
+	@echo 'make crashes   kill, suspend and partition real nodes and patterns for 50 minutes, and check their guarantees'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'
 
@@ -179,6 +179,7 @@ crashes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.crashes restarts --seed 4 --seeds 3 --kills
 	$(BIN)/python -m tests.crashes restarts --seed 7 --seeds 2 --named
 	$(BIN)/python -m tests.crashes restarts --seed 10 --together
+	$(BIN)/python -m tests.patterns.checkers --seeds 100
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example
 # `make replay SUBJECTS=membership FIRST=20 SEEDS=20 REPLAYS=100`.
