@@ -279,8 +279,9 @@ class Requester:
         large_request_number = None
         if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
             stream_offset = None if followed is None else followed.offset
-            waiting = self._wait_for_room_and_send_if_large(route, data, stream_offset)
+            waiting = self._wait_for_room_and_send_if_large(route, data, stream_offset, began + timeout_s)
             large_request_number = await requests.wait_to_send(route, waiting, wait_s)
+            route = self._shortened(route, began + timeout_s)
         request = requests.expect(route, timeout_s, followed, requests.clock() - began)
         if large_request_number is None:
             outbox.add_request(request, data)
@@ -335,7 +336,14 @@ class Requester:
                 self.routes.put(key, route)
         return route
 
-    async def _wait_for_room_and_send_if_large(self, route: Route, data: bytes, offset: int | None) -> int | None:
+    def _shortened(self, route: Route, deadline: float) -> Route:
+        """Return a route with the TTL that is left after a wait. That is the same route after a short one."""
+        ttl_ms, _, _ = ttl_of(max(deadline - self.requests.clock(), MIN_TIMEOUT_S))
+        return replace(route, ttl_ms=ttl_ms, payloads=None) if ttl_ms < route.ttl_ms else route
+
+    async def _wait_for_room_and_send_if_large(
+        self, route: Route, data: bytes, offset: int | None, deadline: float
+    ) -> int | None:
         """Wait until the receiver and the outbox have room for a request.
 
         If the request is large, this method also sends it in chunks, and returns its record number. Otherwise, the
@@ -345,7 +353,7 @@ class Requester:
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
             # Pass a copy, because ``send_large`` modifies the route's TTL, and other requests share this route.
-            return await outbox.send_large(route.copy(), data, None, offset)
+            return await outbox.send_large(self._shortened(route, deadline).copy(), data, None, offset)
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
         return None
 
