@@ -16,7 +16,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import error_in
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
@@ -49,7 +49,7 @@ def client_socket(
         endpoint,
         options=options,
         max_frame_bytes=max_frame_bytes,
-        accepts_errors=True,
+        routing_id_prefix=ACCEPTS_ERRORS,
         zero_copy_receive=codec.encodes_values,
     )
 

@@ -15,6 +15,7 @@ import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from typing import Any, Final, Generic
 
 import zmq
@@ -29,6 +30,7 @@ from zmesh.patterns.lazy_pirate import (
     LazyPirateMachine,
     LazyPirateState,
     client_socket,
+    outcome_of,
 )
 from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
@@ -58,6 +60,7 @@ from zmesh.patterns.paranoid_pirate import (
     WorkerMessage,
     WorkerQueueMachine,
 )
+from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE, COUNTS_PARTS, LEAVE_CODE, PART_COUNT, parts_lost
 
 
 class _MajordomoBroker(QueueHandle):
@@ -91,6 +94,7 @@ class _MajordomoBroker(QueueHandle):
             options=options,
             max_frame_bytes=max_frame_bytes,
             has_workers=True,
+            routing_id_prefix=ACCEPTS_LEAVE,
             reports_departures=skip_disconnected,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
@@ -185,6 +189,8 @@ class _MajordomoClient(Handle[list[bytes]], Generic[Value]):
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         self._raw_codec = FrameCodec(max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
+        if version == 2:
+            config = replace(config, routing_id_prefix=COUNTS_PARTS)
         self._drive(self._machine, {SERVER: config}, context)
 
     def _codec_for(self, service: bytes) -> FrameCodec[Value]:
@@ -226,7 +232,7 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
 
         Raises:
             RequestTimeout: No attempt was answered.
-            HandlerFailed: The worker's handler raised an exception.
+            HandlerFailed: The worker's handler raised an exception, or a part of the reply was lost.
         """
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -361,6 +367,7 @@ class MajordomoCodec(WorkerCodec):
     def __init__(self, version: int) -> None:
         self._header = list(WORKER_HEADERS[version])
         self._codes = {command: bytes([code]) for code, command in enumerate(_COMMANDS[version], 1)}
+        self._codes[WorkerCommand.LEAVE] = LEAVE_CODE
         self._commands = {code: command for command, code in self._codes.items()}
 
     def encode(self, message: WorkerMessage) -> list[bytes]:
@@ -379,7 +386,7 @@ class MajordomoCodec(WorkerCodec):
         arguments = frames[size + 1 :]
         if command is None:
             return None
-        if command in (WorkerCommand.HEARTBEAT, WorkerCommand.DISCONNECT):
+        if command in (WorkerCommand.HEARTBEAT, WorkerCommand.DISCONNECT, WorkerCommand.LEAVE):
             return None if arguments else WorkerMessage(command)
         if command is WorkerCommand.READY:
             has_service_name = len(arguments) == 1 and arguments[0]
@@ -392,6 +399,9 @@ class MajordomoCodec(WorkerCodec):
 # -- the broker's machine ----------------------------------------------------------------------------------------------
 
 MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this prefix (8/MMI).
+
+CLIENT_TOO_SLOW: Final = parts_lost("the broker could not send them in time: stream more slowly, or use Transfer")
+TOO_LARGE_FOR_BROKER: Final = parts_lost("they exceeded the broker's max_frame_bytes")
 # This extension tells a client for how many milliseconds a worker has had its request. Titanic uses it.
 WORK_TIME: Final = b"mmi.zmesh.work-time"
 
@@ -410,6 +420,8 @@ class _VersionQueueMachine(WorkerQueueMachine):
         super().__init__(MajordomoCodec(version), pulse, limits, overload, losses)
         self._request_header = list(REQUEST_HEADERS[version])
         self._answer_headers = ANSWER_HEADERS[version]
+        # The driver reports an unsent part at once, so such a part belongs to this request.
+        self._last_streamed: QueuedRequest | None = None
 
     def receive_from_client(self, now: float, routing_id: bytes, frames: Frames) -> list[Effect[None]]:
         size = len(self._request_header)
@@ -433,13 +445,23 @@ class _VersionQueueMachine(WorkerQueueMachine):
         return not name.startswith(MANAGEMENT)
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
+        self._last_streamed = request if message.command is WorkerCommand.PARTIAL else None
         return self._answer(request.address[0], message.command, service.name, message.body)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        if tuple(frames[1:3]) == self._answer_headers[WorkerCommand.REPLY]:
+        header = tuple(frames[1:3])
+        if header == self._answer_headers[WorkerCommand.REPLY]:
             self.reply_unsent(frames[0])
-            return []
-        return super().unsent(now, socket, frames)
+        elif header == self._answer_headers.get(WorkerCommand.PARTIAL) and self._last_streamed is not None:
+            self._last_streamed.failure = CLIENT_TOO_SLOW
+        else:
+            return super().unsent(now, socket, frames)
+        return []
+
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        worker = self._workers.get(sender)
+        if worker is not None and worker.request is not None:
+            worker.request.failure = TOO_LARGE_FOR_BROKER
 
     def _answer(self, routing_id: bytes, command: WorkerCommand, service: bytes, body: Frames) -> Effect[None]:
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
@@ -496,6 +518,9 @@ class MajordomoBrokerMachine(QueueMachine):
         for queue in self._versions.values():
             queue.progress(now, progress)
 
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        self._versions[2].dropped_oversized(socket, sender)
+
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         for queue in self._versions.values():
             queue.unroutable(now, socket, routing_id)
@@ -523,6 +548,9 @@ class MajordomoBrokerMachine(QueueMachine):
 # request.
 MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024
 
+TOO_LARGE_FOR_CLIENT: Final = parts_lost("they exceeded the client's max_frame_bytes")
+LOST_IN_TRANSIT: Final = parts_lost("a connection was interrupted, or the broker dropped them (see its log)")
+
 
 class MajordomoClientMachine(LazyPirateMachine):
     """The client's state machine. It delivers each part of a reply, and then ``[]`` to mark the end.
@@ -538,11 +566,26 @@ class MajordomoClientMachine(LazyPirateMachine):
         self._answer_headers = ANSWER_HEADERS[version]
         self.service = b""
         self._has_heard_broker = False
+        # These two describe the reply to the current attempt.
+        self._parts_received = 0
+        self._has_lost_part = False
 
     def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
         self.service = service
+        self._parts_received = 0
+        self._has_lost_part = False
         return self.request(now, NO_CALL_ID, body)
+
+    def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
+        effects = super().handle_timeout(now)
+        if effects:
+            # A retry gets the whole reply again.
+            self._has_lost_part = False
+        return effects
+
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        self._has_lost_part = True
 
     def timeout_explanation(self) -> str:
         service = self.service.decode(errors="replace")
@@ -558,17 +601,26 @@ class MajordomoClientMachine(LazyPirateMachine):
                 return [*self.cancel(now, NO_CALL_ID), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
 
         header = self._answer_headers.get(WorkerCommand.PARTIAL)
+        if self._has_lost_part and header is not None and self.state is LazyPirateState.WAITING:
+            return [*self.cancel(now, NO_CALL_ID), outcome_of(list(TOO_LARGE_FOR_CLIENT), NO_CALL_ID)]
         if header is None or tuple(frames[: len(header) + 1]) != (*header, self.service):
             # This is no partial reply. If it is the final one, deliver it, followed by the end marker.
             effects = super().receive(now, socket, frames)
-            is_result = effects and type(effects[0]) is DeliverItem
-            return [*effects, DeliverItem([])] if is_result else effects
+            if not effects or type(effects[0]) is not DeliverItem:
+                return effects
+            last_part = effects[0].item
+            if header is not None and len(last_part) > 1 and last_part[0].startswith(PART_COUNT):
+                count = last_part.pop(0)
+                if count != PART_COUNT + b"%d" % self._parts_received:
+                    return [outcome_of(list(LOST_IN_TRANSIT), NO_CALL_ID)]
+            return [*effects, DeliverItem([])]
 
         has_body = len(frames) > len(header) + 1
         is_accepted = has_body and self.expect_next_part(now)
         if not is_accepted:
             self.refused += 1
             return []
+        self._parts_received += 1
         return [DeliverItem(list(frames[len(header) + 1 :]))]
 
     def backlog_bytes(self, socket: str) -> float:

@@ -40,6 +40,7 @@ from zmesh.patterns.paranoid_pirate import (
     WorkerMessage,
     WorkerQueueMachine,
 )
+from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE
 
 AT_ONCE: Final = 1000
 # After reading tasks for this long, a pipeline serves its workers and yields their results, before it reads more.
@@ -99,6 +100,7 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
             has_workers=True,
+            routing_id_prefix=ACCEPTS_LEAVE,
         )
         self._drive(self._machine, {WORKERS: config}, context)
 

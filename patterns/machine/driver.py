@@ -19,7 +19,7 @@ from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, Requ
 from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
-from zmesh.patterns.machine.frames import NOBLOCK
+from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage
 from zmesh.patterns.machine.ineffective_options import warn_of_ineffective_options
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
@@ -487,6 +487,7 @@ class Driver(ABC, Generic[Item]):
         self.perform(self._machine.overflowed(now, name))
 
     def _report_oversized(self, name: str, error: MessageTooLarge) -> None:
+        self._machine.dropped_oversized(name, error.sender if isinstance(error, OversizedMessage) else b"")
         self._oversized_at = self._now()
         self._oversized_reason = str(error)
         self.losses.add(OVERSIZED, endpoint=self.endpoint(name), reason=self._oversized_reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 import zmq
@@ -24,6 +25,14 @@ POLLIN: Final = int(zmq.POLLIN)
 SRCFD: Final = int(zmq.SRCFD)
 NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
+
+
+class OversizedMessage(MessageTooLarge):
+    """A ROUTER has dropped a message from ``sender``. Users never see this exception."""
+
+    def __init__(self, reason: str, sender: bytes) -> None:
+        super().__init__(reason)
+        self.sender = sender
 
 
 def check_frames(frames: Sequence[bytes], max_frame_bytes: float = MAX_FRAME_BYTES) -> None:
@@ -128,15 +137,20 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
 
 
 def receiver_of(
-    socket: zmq.Socket[bytes], max_frame_bytes: float, zero_copy_receive: bool = False
+    socket: zmq.Socket[bytes],
+    max_frame_bytes: float,
+    zero_copy_receive: bool = False,
+    note_peer_id: Callable[[bytes | None], None] | None = None,
 ) -> Callable[[int], list[bytes]]:
     """Return a function that takes ``recv`` flags and receives a multipart message.
 
     If any frame exceeds ``max_frame_bytes``, the function drops the message and raises ``MessageTooLarge``. If
     ``zero_copy_receive`` is true, a large final frame is returned as a read-only view instead of a copy. Single-frame
-    messages are always copied.
+    messages are always copied. If given, ``note_peer_id`` gets the routing id of each frame's sender, which is slow.
     """
-    receive = super(zmq.Socket, socket).recv
+    receive: Callable[..., Any] = super(zmq.Socket, socket).recv
+    if note_peer_id is not None:
+        receive = partial(_receive_noting_peer_id, receive, note_peer_id)
 
     def receive_message(flags: int) -> list[bytes]:
         frame = receive(flags, False)
@@ -196,7 +210,7 @@ def router_receiver_of(
                 longest = len(data)
             frames.append(data)
         if longest > max_frame_bytes:
-            raise MessageTooLarge(_too_long(longest, max_frame_bytes))
+            raise OversizedMessage(_too_long(longest, max_frame_bytes), routing_id)
         return frames
 
     return receive_message
@@ -225,6 +239,20 @@ def with_routing_id(
         return frames
 
     return receive_message
+
+
+def _receive_noting_peer_id(
+    receive: Callable[..., zmq.Frame], note_peer_id: Callable[[bytes | None], None], *arguments: object
+) -> zmq.Frame:
+    frame = receive(*arguments)
+    try:
+        note_peer_id(str(frame.get("Identity")).encode())
+    except UnicodeDecodeError:  # pyzmq can return only an id that is text.
+        note_peer_id(b"")
+    except zmq.ZMQError:
+        is_inproc = descriptor_of(frame) < 0
+        note_peer_id(None if is_inproc else b"")
+    return frame
 
 
 def descriptor_of(frame: zmq.Frame) -> int:

@@ -132,6 +132,9 @@ class PatternMachine(Generic[Item]):
         """Handle a message. The frames are untrusted, and must never cause an exception."""
         return ()
 
+    def meet_peer(self, socket: str, routing_id: bytes | None) -> None:
+        """Record the routing id from the handshake of a DEALER's peer. It is None for a peer in this process."""
+
     def progress(self, now: float, progress: Progress) -> None:
         """Handle a report that a large message is still in transit. Override this to postpone timeouts."""
 
@@ -177,6 +180,9 @@ class PatternMachine(Generic[Item]):
         The driver calls this just before it delivers the first message after the gap.
         """
         return ()
+
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        """Record that an incoming message had too large a frame. ``sender`` is a metered peer's id, or else empty."""
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
         """Handle a message that could not be sent, because the peer has disconnected or its send queue is full."""

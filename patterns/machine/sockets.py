@@ -23,7 +23,6 @@ from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.process.open_files import file_limit_advice
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS
 from zmesh.patterns.machine.listeners import claiming, register_listener
 from zmesh.patterns.machine.settings import endpoints_of, options_of, topics_of
 
@@ -84,8 +83,10 @@ class SocketConfig:
     subscriptions: bytes | Sequence[bytes] = ()
     linger_ms: int = LINGER_MS  # The user's ``zmq.LINGER`` overrides this.
     max_frame_bytes: int = MAX_FRAME_BYTES
-    # If true, the socket's routing id gets a prefix which tells servers that this client understands error replies.
-    accepts_errors: bool = False
+    # If set, the socket gets a random routing id with this prefix, which tells its peers what it understands.
+    routing_id_prefix: bytes = b""
+    # If true, the machine's ``meet_peer`` is called before the first message after each opening.
+    reads_peer_id: bool = False
     # If true, a large last frame is received as a memoryview, without a copy.
     zero_copy_receive: bool = False
     # If true, the peers that the machine monitors are workers, whose requests are reassigned once they are unreachable.
@@ -180,8 +181,8 @@ class SocketConfig:
         if self.needs_authenticator:
             options[zmq.HANDSHAKE_IVL] = IRONHOUSE_HANDSHAKE_MS
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
-        if self.accepts_errors:
-            options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
+        if self.routing_id_prefix:
+            options[zmq.ROUTING_ID] = self.routing_id_prefix + secrets.token_hex(10).encode()
         required = {zmq.XPUB_NODROP: 1} if self.detects_full_subscribers else {}
         return {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {}), **required}
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Generic
 
 import zmq
 
 from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
 from zmesh.patterns.machine.codec import Body, CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import RequestHandler
@@ -17,6 +19,7 @@ from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.settings import Pulse
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate.messages import (
+    ACCEPTS_LEAVE,
     CLIENTS,
     QUEUE,
     WORKERS,
@@ -83,6 +86,7 @@ class _ParanoidPirateQueue(QueueHandle):
                 options=options,
                 max_frame_bytes=max_frame_bytes,
                 has_workers=name == WORKERS,
+                routing_id_prefix=ACCEPTS_LEAVE if name == WORKERS else b"",
                 reports_departures=skip_disconnected and name == CLIENTS,
             )
             for name, endpoint in ((CLIENTS, clients), (WORKERS, workers))
@@ -125,6 +129,7 @@ class WorkerHandle(Handle[list[bytes]], Generic[Value]):
             zero_copy_receive=self._codec.encodes_values,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
             sends_replies=True,
+            reads_peer_id=True,
         )
         self._drive(machine, {QUEUE: config}, context)
 
@@ -146,11 +151,17 @@ class BlockingWorkerHandle(WorkerHandle[Value], PollableHandle[list[bytes]]):
             for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
-        self._driver.act(self._machine.resume)
+        if not self._driver.is_stopped:
+            self._driver.act(self._machine.resume)
         for request in self._driver.items(for_s):
+            self._machine.has_handler_begun = True
             with self._driver.handling(request):
                 frames = handler.call(request)
             self._driver.act(self._machine.reply, frames)
+        if self._driver.is_stopped:
+            # A stopped worker never serves again, and its program may take long to close it.
+            with suppress(UsageError):  # Another thread has closed the worker already.
+                self._driver.act(self._machine.retire)
 
     def close(self) -> None:
         """Tell the queue that this worker leaves, and close the connection."""
@@ -170,6 +181,7 @@ class AsyncWorkerHandle(WorkerHandle[Value], AsyncHandle[list[bytes]]):
         self._driver.act(self._machine.resume)
         while True:
             request = await self._driver.next()
+            self._machine.has_handler_begun = True
             with self._driver.handling(request):
                 frames = await handler.call_async(request)
             self._driver.act(self._machine.reply, frames)

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply
 from zmesh.patterns.machine.protocol import (
     Frames,
 )
@@ -22,6 +23,8 @@ class WorkerCommand(enum.Enum):
     """The commands between a queue and its workers, in Paranoid Pirate (6/PPP) and Majordomo (7/MDP and 18/MDP).
 
     A worker registers with READY. It answers a REQUEST with any number of PARTIAL messages, and then one REPLY.
+
+    LEAVE is zmesh's own. A worker that stops sends it to say that it has begun no request since its last reply.
     """
 
     READY = "ready"
@@ -30,6 +33,7 @@ class WorkerCommand(enum.Enum):
     REPLY = "reply"
     HEARTBEAT = "heartbeat"
     DISCONNECT = "disconnect"
+    LEAVE = "leave"
 
 
 class WorkerMessage(NamedTuple):
@@ -45,6 +49,21 @@ class WorkerMessage(NamedTuple):
 # This return address belongs to no client. A worker can reply to this address to show that it is idle again. The real
 # client then gets no answer.
 NOBODY: Final = (b"zmesh-nobody",)
+
+# The routing id of a queue that understands LEAVE has this prefix. No other queue gets that command, because the ZeroMQ
+# Guide's queue would take it for a sign that the worker is idle, and lose another request.
+ACCEPTS_LEAVE: Final = b"zmesh-queue1:"
+LEAVE_CODE: Final = b"\x80"
+
+# Neither protocol numbers the parts of a streamed reply. A client whose routing id has this prefix gets their number
+# with the last part, as a first frame that begins with ``PART_COUNT``.
+COUNTS_PARTS: Final = ACCEPTS_ERRORS + b"#"
+PART_COUNT: Final = b"\xffzmesh-parts\xff"
+
+
+def parts_lost(reason: str) -> ErrorReply:
+    """Return the error that replaces the last part of an incomplete reply."""
+    return ErrorReply.of("PartsLost", f"parts of the streamed reply were lost, because {reason}")
 
 
 class WorkerCodec(ABC):
@@ -72,6 +91,7 @@ class ParanoidPirateCodec(WorkerCodec):
 
     READY: Final = b"\x01"
     HEARTBEAT: Final = b"\x02"
+    _COMMANDS: Final = {READY: WorkerCommand.READY, HEARTBEAT: WorkerCommand.HEARTBEAT, LEAVE_CODE: WorkerCommand.LEAVE}
 
     may_register_again = True
 
@@ -85,11 +105,11 @@ class ParanoidPirateCodec(WorkerCodec):
             return [self.HEARTBEAT]
         if message.command in (WorkerCommand.REQUEST, WorkerCommand.REPLY):
             return [*message.address, b"", *message.body] if message.address else list(message.body)
-        return []
+        return [LEAVE_CODE] if message.command is WorkerCommand.LEAVE else []
 
     def decode(self, frames: Frames) -> WorkerMessage | None:
         if len(frames) == 1:
-            command = {self.READY: WorkerCommand.READY, self.HEARTBEAT: WorkerCommand.HEARTBEAT}.get(frames[0])
+            command = self._COMMANDS.get(frames[0])
             return WorkerMessage(command) if command is not None else None
         if b"" not in frames[:-1]:
             # Without an empty delimiter frame, the message has no return address.

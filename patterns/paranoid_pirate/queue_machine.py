@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from zmesh.base.public import exported_from
+from zmesh.patterns.machine.handlers import ErrorReply, accepts_errors
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
 from zmesh.patterns.machine.overload import SKIPPED, OverloadOptions, OverloadPolicy, RequestQueue
@@ -150,7 +151,7 @@ class RegisteredWorker:
 class QueuedRequest:
     """A client's request. ``address`` is the return envelope: the routing id and the frames before the delimiter."""
 
-    __slots__ = ("address", "body", "expires_at", "is_partly_answered", "is_skipped", "tries")
+    __slots__ = ("address", "body", "expires_at", "failure", "is_partly_answered", "is_skipped", "tries")
 
     def __init__(self, address: Frames, body: Frames, expires_at: float) -> None:
         self.address = address
@@ -158,6 +159,8 @@ class QueuedRequest:
         self.expires_at = expires_at
         self.tries = 0
         self.is_partly_answered = False
+        # Once the queue has dropped a part of the reply, this error replaces the remaining parts.
+        self.failure: ErrorReply | None = None
         # If true, the client disconnected while a worker had this request, which is therefore not retried.
         self.is_skipped = False
 
@@ -332,6 +335,8 @@ class WorkerQueueMachine(QueueMachine):
             return self._register(now, routing_id, service_name)
         if message.command is WorkerCommand.DISCONNECT:
             return self._remove(now, worker) if worker is not None else []
+        if message.command is WorkerCommand.LEAVE:
+            return self._remove_before_attempt(now, worker) if worker is not None else []
         if worker is None:
             return self._reject_worker(routing_id)
         return self.receive_from_registered(now, worker, message)
@@ -364,9 +369,13 @@ class WorkerQueueMachine(QueueMachine):
             request.is_partly_answered = True
             worker.reply_by = now + self._limits.work_s
             self._set_busy_deadline(now, worker)
-            return [self.answer_client(worker.service, request, message)]
+            return [self.answer_client(worker.service, request, message)] if request.failure is None else []
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REPLY)
         worker.request = None
+        if request.failure is not None:
+            if not accepts_errors(request.address):
+                return self.make_idle(now, worker)
+            message = WorkerMessage(WorkerCommand.REPLY, request.address, request.failure)
         self._reply_count += 1
         return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
 
@@ -459,8 +468,12 @@ class WorkerQueueMachine(QueueMachine):
         worker = self._workers.get(frames[0]) if socket == WORKERS else None
         if worker is None:
             return []
-        if worker.request is not None and frames[1:] != self._heartbeat:
-            # The request never reached the worker, so do not count this attempt.
+        is_request = frames[1:] != self._heartbeat
+        return self._remove_before_attempt(now, worker) if is_request else self._remove(now, worker)
+
+    def _remove_before_attempt(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Remove a worker that has not begun its request, if it has one. That does not count as an attempt."""
+        if worker.request is not None:
             worker.request.tries -= 1
         return self._remove(now, worker)
 

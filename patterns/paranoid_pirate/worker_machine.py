@@ -22,11 +22,15 @@ from zmesh.patterns.machine.protocol import (
 )
 from zmesh.patterns.machine.settings import Pulse, setting
 from zmesh.patterns.paranoid_pirate.messages import (
+    ACCEPTS_LEAVE,
+    COUNTS_PARTS,
     NOBODY,
+    PART_COUNT,
     QUEUE,
     WorkerCodec,
     WorkerCommand,
     WorkerMessage,
+    parts_lost,
 )
 
 
@@ -35,7 +39,7 @@ class WorkerState(enum.Enum):
     WORKING = "working"
     PAUSING = "pausing"  # The worker is backing off before it reconnects.
     ORPHANED = "orphaned"  # The queue disconnected the worker during a request.
-    STOPPED = "stopped"  # The handler has failed, and ``serve`` has ended.
+    STOPPED = "stopped"  # The worker is unregistered, because its handler has failed or it is leaving.
 
 
 class WorkerEvent(enum.Enum):
@@ -47,6 +51,7 @@ class WorkerEvent(enum.Enum):
     RETRY = "pause over / reopen, READY"
     LATE = "done / drop the reply, reopen, READY"
     FAILED = "handler fails / reopen"
+    RETIRE = "stops before a handler begins / LEAVE"
     RESUME = "serves again / READY"
 
 
@@ -61,6 +66,8 @@ WORKER_STATES: Final = StateTable(
         (WorkerState.ORPHANED, WorkerEvent.LATE, WorkerState.IDLE),
         (WorkerState.WORKING, WorkerEvent.FAILED, WorkerState.STOPPED),
         (WorkerState.ORPHANED, WorkerEvent.FAILED, WorkerState.STOPPED),
+        (WorkerState.IDLE, WorkerEvent.RETIRE, WorkerState.STOPPED),
+        (WorkerState.WORKING, WorkerEvent.RETIRE, WorkerState.STOPPED),
         (WorkerState.STOPPED, WorkerEvent.RESUME, WorkerState.IDLE),
     ],
 )
@@ -99,6 +106,11 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._backoff = Backoff(pause_s, longest_pause_s)
         self._rng = rng
         self._reply_address: Frames = ()
+        # The worker's owner sets this when it passes the delivered request to the handler.
+        self.has_handler_begun = False
+        self._parts_sent = 0
+        self._has_lost_part = False
+        self._does_queue_accept_leave = False
         self._buffered_requests: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
         self._consecutive_disconnects = 0
         # The next message is a heartbeat or, in the state PAUSING, the READY on a new connection.
@@ -109,7 +121,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.state = WorkerState.IDLE
         self._queue_lost_at = now + self._pulse.silence_s
         self._buffered_requests.clear()
+        self.has_handler_begun = False
+        self._parts_sent = 0
+        self._has_lost_part = False
         return self._send(now, self._ready_message)
+
+    def meet_peer(self, socket: str, routing_id: bytes | None) -> None:
+        self._does_queue_accept_leave = routing_id is None or routing_id.startswith(ACCEPTS_LEAVE)
 
     def receive(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
         message = self._codec.decode(frames)
@@ -146,7 +164,17 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             raise UsageError(
                 "this protocol does not support partial replies: use Majordomo with version=2 on both sides"
             )
-        return self._send(now, message) if self.state is WorkerState.WORKING else []
+        if self.state is not WorkerState.WORKING or self._has_lost_part:
+            return []
+        self._parts_sent += 1
+        return self._send(now, message)
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
+        """Fail a streamed reply that has lost a part. The worker discards the remaining parts."""
+        message = self._codec.decode(frames)
+        if message is not None and message.command is WorkerCommand.PARTIAL:
+            self._has_lost_part = True
+        return []
 
     def reply(self, now: float, body: Frames) -> WorkerEffects:
         """Send the reply, or its last part. An error reply is sent only to a client that understands it."""
@@ -155,11 +183,24 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return self._reconnect(now, WorkerEvent.LATE)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.REPLY)
         self._queue_lost_at = now + self._pulse.silence_s
+        self.has_handler_begun = False
+        if self._parts_sent:
+            body = self._end_stream(body)
         if type(body) is ErrorReply and not accepts_errors(self._reply_address):
             message = self._give_back_message(body)
         else:
             message = WorkerMessage(WorkerCommand.REPLY, self._reply_address, body)
         return [*self._send(now, message), *self._begin_next()]
+
+    def _end_stream(self, body: Frames) -> Frames:
+        """Return the last part of a streamed reply, from which the client can tell whether it has got all parts."""
+        if self._has_lost_part:
+            body = parts_lost("the worker's send buffer was full: stream more slowly, or use Transfer")
+        elif type(body) is not ErrorReply and self._reply_address[0].startswith(COUNTS_PARTS):
+            body = [PART_COUNT + b"%d" % self._parts_sent, *body]
+        self._parts_sent = 0
+        self._has_lost_part = False
+        return body
 
     def _give_back_message(self, error: Frames) -> WorkerMessage:
         """Return a message that makes the queue reassign the request, and that does not reach the client.
@@ -177,7 +218,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         """
         if self.state not in (WorkerState.WORKING, WorkerState.ORPHANED):
             return []
-        disconnect = self.leave(now)
+        disconnect = self._disconnect(now)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.FAILED)
         return [*disconnect, ReopenSocket(QUEUE, lingers=bool(disconnect))]
 
@@ -188,7 +229,22 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.state = WORKER_STATES.after(self.state, WorkerEvent.RESUME)
         return self.start(now)
 
+    def retire(self, now: float) -> WorkerEffects:
+        """Send LEAVE, so that the queue reassigns any request that it has sent, without counting an attempt.
+
+        A reply also asks for the next request, so a worker that stops in a busy pool nearly always gets one more.
+        """
+        is_registered = self.state in (WorkerState.IDLE, WorkerState.WORKING)
+        if not is_registered or self.has_handler_begun or not self._does_queue_accept_leave:
+            return []
+        self.state = WORKER_STATES.after(self.state, WorkerEvent.RETIRE)
+        return self._send(now, WorkerMessage(WorkerCommand.LEAVE))
+
     def leave(self, now: float) -> WorkerEffects:
+        """Tell the queue that this worker closes."""
+        return [*self.retire(now), *self._disconnect(now)]
+
+    def _disconnect(self, now: float) -> WorkerEffects:
         """Send DISCONNECT to the queue, if the protocol has that command."""
         return self._send(now, WorkerMessage(WorkerCommand.DISCONNECT))
 
@@ -199,7 +255,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return self._reconnect(now, WorkerEvent.RETRY) if now >= self._next_send_at else []
         if self.state is WorkerState.IDLE and now >= self._queue_lost_at:
             self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
-            disconnect = self.leave(now)
+            disconnect = self._disconnect(now)
             return [*disconnect, *self._reconnect(now, WorkerEvent.RETRY, lingers=bool(disconnect))]
         return self._send(now, WorkerMessage(WorkerCommand.HEARTBEAT)) if now >= self._next_send_at else []
 

@@ -65,8 +65,8 @@ class Backlog:
             except zmq.Again:
                 break
             except MessageTooLarge as error:
-                # Store a copy of the error, because the original's traceback keeps the large message in memory.
-                self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)
+                # The traceback would keep the large message in memory.
+                self._append(error.with_traceback(None), FRAME_OVERHEAD_BYTES)
             else:
                 self._append(message, held_bytes(message))
         return bool(self._entries)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import zmq
@@ -175,6 +176,8 @@ class PatternSocket:
             self.receive = self._departures.receive
         elif self._subscriber_queues is not None:
             self.receive = self._subscriber_queues.receive
+        elif self.config.reads_peer_id:
+            self.receive = self._receive_first
         else:
             self.receive = self._new_receiver(recent_senders)
         self._receive_from_socket = self.receive
@@ -416,6 +419,14 @@ class PatternSocket:
             self._stall_detector.sent(frames)
 
     # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def _receive_first(self, flags: int) -> list[bytes]:
+        """Receive a message, tell the machine its sender's routing id, and switch to the faster function."""
+        config = self.config
+        meet_peer = partial(self._machine.meet_peer, self.name)
+        message = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive, meet_peer)(flags)
+        self.receive = self._receive_from_socket = self._new_receiver(None)
+        return message
 
     def _receive_unless_full(self, flags: int) -> list[bytes]:
         """Leave the messages in ZeroMQ's queue while the machine has no room for them."""
