@@ -1,4 +1,4 @@
-"""How every server and broker queues its requests, and behaves when overloaded (docs/patterns/overload.md).
+"""How every server and broker queues its requests, and behaves when overloaded (docs/patterns/paranoid-pirate.md).
 
 A machine has one ``OverloadPolicy``, which creates its queues. By default, a queue is a plain deque. The options
 ``fair_queuing`` and ``skip_disconnected`` need the requests of each client, which ``QueueByClient`` keeps.

@@ -1,0 +1,148 @@
+"""A streamed reply that has lost a part fails at its client, wherever the part was lost."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+import zmq
+
+from tests.patterns.peers import on_event_loop, raw_socket
+from tests.support.real_meshes import until
+from zmesh.patterns import AsyncMajordomoBroker, AsyncMajordomoClient, AsyncMajordomoWorker, HandlerFailed
+from zmesh.patterns.lazy_pirate import SERVER
+from zmesh.patterns.machine.protocol import DeliverItem, ReportError
+from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
+from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, WorkerMachine
+from zmesh.patterns.transfer import CHUNK, END, TransferClientMachine, TransferHeader
+
+COUNTING = b"zmesh1:#client"
+RELEASED = b"zmesh1:client"
+FOREIGN = b"client"
+WHOLE = [b"0", b"1", b"2", b"end"]
+
+
+class Chain:
+    """A worker, a broker and a client without sockets."""
+
+    def __init__(self, address: bytes) -> None:
+        self.address = address
+        self.client = MajordomoClientMachine(2, timeout_s=1.0, tries=2)
+        self.broker = MajordomoBrokerMachine()
+        self.worker = WorkerMachine(MajordomoCodec(2), random.Random(1), service=b"s")
+        (ready,) = self.worker.start(0.0)
+        self.broker.receive(0.0, WORKERS, [b"W", *ready.frames])
+
+    def stream(self, lost: bytes = b"", where: str = "") -> list[bytes | str]:
+        """Return the parts that the client gets, and the type of its error. The part ``lost`` does not get there."""
+        (request,) = self.client.ask(0.0, b"s", [b"x"])
+        (assigned,) = self.broker.receive(0.0, WORKERS, [self.address, *request.frames])
+        self.worker.receive(0.0, QUEUE, assigned.frames[1:])
+        outcomes = []
+        for part in WHOLE:
+            send = self.worker.reply if part == b"end" else self.worker.send_part
+            for sent in send(0.0, [part]):
+                outcomes += self._carry(sent.frames, where if part == lost else "")
+        parts = [b"+".join(each.item) for each in outcomes if type(each) is DeliverItem and each.item]
+        return parts + [each.error.error_type for each in outcomes if type(each) is ReportError]
+
+    def _carry(self, frames, where: str) -> list:
+        if where == "worker's buffer":
+            return self.worker.unsent(0.0, QUEUE, frames)
+        if where == "broker's frame limit":
+            self.broker.dropped_oversized(WORKERS, b"W")
+            return []
+        outcomes = []
+        for answer in self.broker.receive(0.0, WORKERS, [b"W", *frames]):
+            if where == "broker's buffer":
+                self.broker.unsent(0.0, WORKERS, answer.frames)
+            elif where == "client's frame limit":
+                self.client.dropped_oversized(SERVER, b"")
+            elif where != "connection":
+                outcomes += self.client.receive(0.0, SERVER, answer.frames[1:])
+        return outcomes
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2])
+@pytest.mark.parametrize("address", [COUNTING, RELEASED])
+@pytest.mark.parametrize(
+    "where", ["worker's buffer", "broker's buffer", "broker's frame limit", "client's frame limit"]
+)
+def test_an_error_replaces_the_parts_after_a_dropped_one(where, address, lost):
+    chain = Chain(address)
+    for _ in range(2):
+        assert chain.stream(WHOLE[lost], where) == [*WHOLE[:lost], "PartsLost"]
+        assert chain.stream() == WHOLE
+
+
+@pytest.mark.parametrize("where", ["worker's buffer", "broker's buffer", "broker's frame limit"])
+def test_a_client_that_understands_no_errors_gets_no_last_part(where):
+    assert Chain(FOREIGN).stream(b"1", where) == [b"0"]
+
+
+@pytest.mark.parametrize("lost", WHOLE[:3])
+def test_the_client_notices_a_part_that_nobody_has_seen_disappear(lost):
+    chain = Chain(COUNTING)
+    assert chain.stream(lost, "connection") == [*(part for part in WHOLE[:3] if part != lost), "PartsLost"]
+    assert chain.stream() == WHOLE
+
+
+@pytest.mark.parametrize(("address", "count"), [(COUNTING, [b"\xffzmesh-parts\xff1"]), (RELEASED, []), (FOREIGN, [])])
+def test_only_a_client_that_asks_gets_the_number_of_parts(address, count):
+    worker = Chain(address).worker
+    worker.receive(0.0, QUEUE, [b"MDPW02", b"\x02", address, b"", b"x"])
+    worker.send_part(0.0, [b"part"])
+    (last,) = worker.reply(0.0, [b"end"])
+    assert last.frames == [b"MDPW02", b"\x04", address, b"", *count, b"end"]
+
+
+def test_a_retry_is_not_blamed_for_the_oversized_reply_to_an_earlier_attempt():
+    client = MajordomoClientMachine(2, timeout_s=1.0, tries=2)
+    client.ask(0.0, b"s", [b"x"])
+    client.dropped_oversized(SERVER, b"")
+    client.handle_timeout(1.0)
+    assert client.receive(1.0, SERVER, [b"MDPC02", b"\x03", b"s", b"end"])[0] == DeliverItem([b"end"])
+
+
+@pytest.mark.parametrize("limited", ["broker", "client"])
+@on_event_loop
+async def test_a_part_beyond_a_frame_limit_fails_the_request(limited):
+    limits = {"broker": {}, "client": {}} | {limited: {"max_frame_bytes": 1000}}
+
+    def handle(frames):
+        worker.send_part(bytes(int(frames[0])))
+        return b"end"
+
+    async with (
+        AsyncMajordomoBroker("tcp://127.0.0.1:*", **limits["broker"]) as broker,
+        AsyncMajordomoWorker(broker.endpoint(), "s", version=2) as worker,
+        AsyncMajordomoClient(broker.endpoint(), version=2, timeout_s=60.0, **limits["client"]) as client,
+    ):
+        serving = asyncio.create_task(worker.serve(handle))
+        with pytest.raises(HandlerFailed, match=f"exceeded the {limited}'s max_frame_bytes"):
+            await client.request("s", b"2000")
+        assert await client.request("s", b"1") == [b"\0", b"end"]
+        serving.cancel()
+
+
+@on_event_loop
+async def test_a_real_client_asks_for_the_number_of_parts_and_checks_it():
+    with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as broker:
+        async with AsyncMajordomoClient(broker.last_endpoint.decode(), version=2, timeout_s=60.0) as client:
+            asking = asyncio.create_task(client.request("s", b"x"))
+            await until(lambda: broker.poll(0), "the request has arrived")
+            address = broker.recv_multipart()[0]
+            assert address.startswith(b"zmesh1:#")
+            broker.send_multipart([address, b"MDPC02", b"\x03", b"s", b"\xffzmesh-parts\xff1", b"end"])
+            with pytest.raises(HandlerFailed, match="PartsLost"):
+                await asking
+
+
+def test_a_transfer_that_has_lost_a_chunk_resumes_instead_of_ending():
+    client = TransferClientMachine()
+    client.fetch(0.0, b"file", 0)
+    assert client.receive(0.0, SERVER, [TransferHeader(CHUNK, 1, 1).encode(), b"second"]) == []
+    assert client.receive(0.0, SERVER, [TransferHeader(END, 1, 2).encode()]) == []
+    assert client.next_number == 0
+    assert client.handle_timeout(10.0)

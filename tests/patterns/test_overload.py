@@ -1,0 +1,396 @@
+"""Servers and brokers with more requests than they can handle: their limits, and the two overload options."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
+
+import pytest
+import zmq
+
+from tests.patterns.peers import PATIENCE_MS, free_endpoint, on_event_loop, raw_socket
+from tests.support.real_meshes import until
+from zmesh import patterns
+from zmesh.errors import ConfigurationError
+from zmesh.patterns import Limits, Pulse
+from zmesh.patterns.freelance import FreelanceServerMachine
+from zmesh.patterns.machine.overload import OverloadOptions
+from zmesh.patterns.majordomo import MajordomoBrokerMachine
+from zmesh.patterns.paranoid_pirate import CLIENTS, WORKERS, ParanoidPirateCodec, ParanoidPirateMachine, WorkerCommand
+from zmesh.patterns.proxy import SERVERS, RequestProxyMachine
+
+ANY_PORT = "tcp://127.0.0.1:*"
+PATIENT = Pulse(heartbeat_s=0.05, silence_s=600.0)
+FAIR = OverloadOptions(fair_queuing=True)
+SKIP = OverloadOptions(skip_disconnected=True)
+BOTH = OverloadOptions(fair_queuing=True, skip_disconnected=True)
+READY = b"\x01"
+
+
+def logged(machine, caplog) -> str:
+    machine.losses.flush()
+    return caplog.text
+
+
+class Pool:
+    """A Paranoid Pirate queue without sockets, and its one worker. A request's first letter is its client."""
+
+    def __init__(self, options: OverloadOptions | None = None, **limits) -> None:
+        self.queue = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), PATIENT, Limits(**limits), options)
+        self.queue.start(0.0)
+        self.current: list[bytes] = []
+        self._gone: set[bytes] = set()
+
+    def request(self, requests: str, now: float = 0.0) -> None:
+        for request in requests.encode().split():
+            self.send(request[:1], request, now)
+
+    def send(self, client: bytes, body: bytes, now: float = 0.0) -> None:
+        self._perform(self.queue.receive(now, CLIENTS, [client, b"", body]))
+
+    def disconnect(self, client: bytes) -> None:
+        self._gone.add(client)
+        self.queue.unroutable(0.0, CLIENTS, client)
+
+    def work(self, now: float = 0.0) -> None:
+        """Let the worker answer its request, or register if it has none."""
+        message = self.current or [READY]
+        self.current = []
+        self._perform(self.queue.receive(now, WORKERS, [b"W", *message]))
+
+    def order(self) -> str:
+        handled = []
+        if not self.current:
+            self.work()
+        while self.current:
+            handled.append(self.current[-1].decode())
+            self.work()
+        return " ".join(handled)
+
+    def _perform(self, effects) -> None:
+        for effect in effects:
+            if effect.socket == WORKERS:
+                self.current = list(effect.frames[1:])
+            elif effect.frames[0] in self._gone:
+                self.disconnect(effect.frames[0])
+                self.queue.unsent(0.0, CLIENTS, effect.frames)
+
+
+@pytest.mark.parametrize(
+    ("options", "order"),
+    [(None, "a1 a2 a3 b1 c1 c2"), (FAIR, "a1 b1 c1 a2 c2 a3"), (SKIP, "a1 a2 a3 c1 c2"), (BOTH, "a1 c1 a2 c2 a3")],
+)
+def test_the_options_decide_which_requests_run_in_which_order(options, order):
+    pool = Pool(options)
+    pool.request("a1 a2 a3 b1 c1 c2")
+    pool.disconnect(b"b")
+    skipped = 6 - len(order.split())
+    assert pool.order() == order
+    assert (pool.queue.statistics().waiting, pool.queue.statistics().requests_dropped) == (0, skipped)
+    assert pool.queue.losses.total == skipped
+
+
+@pytest.mark.parametrize(
+    ("options", "order"), [(None, "a1 a2 a3 a4"), (SKIP, "a1 a2 a3 a4"), (FAIR, "a1 b1 c1 a2")], ids=str
+)
+def test_a_full_fair_queue_drops_from_the_client_with_the_most_requests(options, order, caplog):
+    pool = Pool(options, waiting=4)
+    pool.request("a1 a2 a3 a4 a5 b1 c1 b2 a6")
+    assert pool.queue.statistics().waiting == 4
+    assert pool.order() == order
+    assert "dropped 5 request(s)" in logged(pool.queue, caplog)
+    assert "Limits(waiting=" in caplog.text
+
+
+@pytest.mark.parametrize("options", [None, FAIR, SKIP])
+def test_old_requests_expire_and_are_reported(options, caplog):
+    pool = Pool(options, waiting_s=5.0)
+    pool.request("a1 b1 a2")
+    pool.request("b2", now=3.0)
+    pool.queue.handle_timeout(5.0)
+    assert pool.queue.statistics().waiting == 1
+    assert pool.order() == "b2"
+    assert "dropped 3 request(s)" in logged(pool.queue, caplog)
+    assert "Limits(waiting_s=" in caplog.text
+
+
+@pytest.mark.parametrize("options", [None, FAIR, SKIP])
+def test_a_returned_request_is_next_until_it_has_no_tries_left(options, caplog):
+    pool = Pool(options, tries=2)
+    pool.request("a1 b1 a2")
+    for _ in range(2):
+        pool.work()
+        assert pool.current[-1] == b"a1"
+        pool.current = []
+    assert pool.order() == "b1 a2"
+    assert "tries=" in logged(pool.queue, caplog)
+
+
+def test_the_request_of_a_disconnected_client_is_not_retried(caplog):
+    pool = Pool(SKIP)
+    pool.request("a1 b1")
+    pool.work()
+    pool.disconnect(b"a")
+    pool.current = []
+    assert pool.order() == "b1"
+    assert "skipped 1 request(s)" in logged(pool.queue, caplog)
+
+
+@pytest.mark.parametrize(
+    ("options", "requests", "count"),
+    [(None, "a " * 9, 0), (None, "a " * 10, 10), (FAIR, "a " * 12, 12), (None, ("a " * 9 + "b ") * 3, 0)],
+)
+def test_ten_replies_in_a_row_that_reach_nobody_name_the_option(options, requests, count, caplog):
+    pool = Pool(options)
+    pool.request(requests)
+    pool.disconnect(b"a")
+    pool.order()
+    assert pool.queue.losses.total == count
+    assert ("pass skip_disconnected=True" in logged(pool.queue, caplog)) == bool(count)
+
+
+@pytest.mark.parametrize(
+    ("machine", "socket", "frames"),
+    [
+        (lambda: FreelanceServerMachine(10), CLIENTS, [b"id", b"x"]),
+        (MajordomoBrokerMachine, WORKERS, [b"", b"MDPC01", b"s", b"x"]),
+        (MajordomoBrokerMachine, WORKERS, [b"MDPC02", b"\x03", b"s", b"x"]),
+        (RequestProxyMachine, CLIENTS, [b"", b"x"]),
+    ],
+)
+@pytest.mark.parametrize("is_disconnected", [True, False])
+def test_only_replies_to_disconnected_clients_name_the_option(machine, socket, frames, is_disconnected, caplog):
+    server = machine()
+    for _ in range(10):
+        if is_disconnected:
+            server.unroutable(0.0, socket, b"C")
+        server.unsent(0.0, socket, [b"C", *frames])
+    assert ("skip_disconnected=True" in logged(server, caplog)) == is_disconnected
+
+
+@pytest.mark.parametrize("clients", [12, 120, 1200])
+@pytest.mark.parametrize("options", [SKIP, BOTH], ids=["skip", "both"])
+def test_half_of_the_replies_arrive_however_many_clients_time_out(options, clients):
+    """Each client reconnects after 2.5 s, and the worker needs 0.3 s. A step is 10 ms."""
+    pool = Pool(options)
+    pool.work()
+    waiting: dict[bytes, int] = {}
+
+    def call(step: int) -> None:
+        client = b"%d/%d" % (step, len(waiting))
+        while client in waiting:
+            client += b"'"
+        waiting[client] = step
+        pool.send(client, b"x")
+
+    useful = 0
+    for step in range(3000):
+        for _ in range(min(clients * (step + 1) // 250, clients) - len(waiting)):
+            call(step)
+        for client in [client for client, sent_at in waiting.items() if sent_at + 250 <= step]:
+            del waiting[client]
+            pool.disconnect(client)
+            call(step)
+        if step % 30 == 29 and pool.current:
+            useful += waiting.pop(pool.current[0], None) is not None
+            pool.work()
+    assert useful >= 45  # of 100
+
+
+def test_a_patient_client_is_served_although_every_other_reply_is_too_late():
+    pool = Pool(SKIP)
+    pool.request("a1 b1 c1 p1")
+    pool.work()
+    for number in range(8):
+        pool.send(b"%d" % number, b"x")
+        pool.disconnect(pool.current[0])
+        pool.work()
+        if pool.current[-1] == b"p1":
+            return
+    pytest.fail("the oldest request starves")
+
+
+def test_a_proxy_queues_fairly_and_skips():
+    proxy = RequestProxyMachine(waiting=4, overload=BOTH)
+    (refused,) = proxy.receive(0.0, CLIENTS, [b"a", b"", b"a1"])
+    proxy.unsent(0.0, SERVERS, refused.frames)
+    for request in (b"a2", b"a3", b"a4", b"b1", b"c1"):
+        proxy.receive(0.0, CLIENTS, [request[:1], b"", request])
+    proxy.unroutable(0.0, CLIENTS, b"b")
+    assert [effect.frames[-1] for _ in range(4) for effect in proxy.handle_timeout(1.0)] == [b"a1", b"c1", b"a2"]
+    assert proxy.statistics().dropped == 3
+
+
+# -- several services --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("waiting", [10, 1000])
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_a_service_that_fills_the_broker_stops_no_other(waiting, has_worker, caplog):
+    broker = MajordomoBrokerMachine(limits=Limits(waiting=waiting))
+    if has_worker:
+        broker.receive(0.0, WORKERS, [b"W", b"", b"MDPW01", READY, b"other"])
+    for service in (b"stalled", b"other"):
+        for _ in range(2 * waiting):
+            broker.receive(0.0, WORKERS, [b"C", b"", b"MDPC01", service, b"x"])
+    share = waiting if has_worker else waiting // 2
+    assert broker.statistics().waiting == waiting + share
+    assert "service 'other'" in logged(broker, caplog)
+
+
+def test_made_up_services_do_not_raise_the_limit():
+    broker = MajordomoBrokerMachine(limits=Limits(waiting=10))
+    for number in range(100):
+        broker.receive(0.0, WORKERS, [b"C", b"", b"MDPC01", b"%d" % number, b"x"])
+    assert broker.statistics().waiting == 10
+
+
+# -- on real sockets ---------------------------------------------------------------------------------------------------
+
+
+def star(kind, **options):
+    """The two servers of a Binary Star. The first becomes active."""
+    ends = [free_endpoint(), free_endpoint()]
+    yield kind(ANY_PORT, *ends, is_primary=True, pulse=PATIENT, **options)
+    yield kind(ANY_PORT, *reversed(ends), is_primary=False, pulse=PATIENT)
+
+
+async def open_server(name: str, enter):
+    """Open a server that has both options, and queues seven requests."""
+    options = {"fair_queuing": True, "skip_disconnected": True}
+    limits = Limits(waiting=7, waiting_s=600.0)
+    if name == "Freelance":
+        return await enter(patterns.AsyncFreelanceServer(ANY_PORT, waiting=7, **options))
+    if name == "ParanoidPirate":
+        return await enter(patterns.AsyncParanoidPirateQueue(ANY_PORT, ANY_PORT, limits=limits, **options))
+    if name == "Majordomo":
+        return await enter(patterns.AsyncMajordomoBroker(ANY_PORT, limits=limits, **options))
+    if name == "RequestProxy":
+        return await enter(patterns.AsyncRequestProxy(ANY_PORT, ANY_PORT, waiting=7, waiting_s=600.0, **options))
+    primary, _ = [await enter(each) for each in star(patterns.AsyncBinaryStarServer, waiting=7, **options)]
+    await until(lambda: primary.is_active, "the primary is active")
+    return primary
+
+
+@pytest.mark.parametrize("name", ["Freelance", "BinaryStar", "ParanoidPirate", "Majordomo", "RequestProxy"])
+@on_event_loop
+async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_others_in_turn(name, caplog):
+    envelope = [b"", b"MDPC01", b"s"] if name == "Majordomo" else [b""]
+    handled = []
+
+    def handle(frames, *token):
+        handled.append(frames[0])
+        return frames
+
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        server = await open_server(name, enter)
+        endpoint = server.endpoint("clients") if name in ("ParanoidPirate", "RequestProxy") else server.endpoint()
+
+        def dropped() -> int:
+            return server.statistics().dropped if name == "RequestProxy" else server.dropped()
+
+        async def send(client, body: bytes, count: int, then_dropped: int) -> None:
+            for _ in range(count):
+                client.send_multipart([*envelope, body])
+            await until(lambda: dropped() == then_dropped, "the requests have arrived")
+
+        batch, single = (stack.enter_context(raw_socket(zmq.DEALER, connect=endpoint)) for _ in range(2))
+        await send(batch, b"batch", 8, then_dropped=1)
+        await send(single, b"single", 1, then_dropped=2)
+        with raw_socket(zmq.DEALER, connect=endpoint) as leaving:
+            await send(leaving, b"leaving", 1, then_dropped=3)
+        await until(lambda: dropped() == 4, "the request is skipped")
+
+        worker = server
+        if name == "ParanoidPirate":
+            worker = await enter(patterns.AsyncParanoidPirateWorker(server.endpoint()))
+        elif name == "Majordomo":
+            worker = await enter(patterns.AsyncMajordomoWorker(server.endpoint(), "s"))
+        if name == "RequestProxy":
+            replier = stack.enter_context(raw_socket(zmq.DEALER, connect=server.endpoint("servers")))
+            await until(lambda: not server.statistics().waiting, "the requests are forwarded")
+            handled = [replier.recv_multipart()[-1] for _ in range(6)]
+        else:
+            stack.callback(asyncio.create_task(worker.serve(handle)).cancel)
+            await until(lambda: len(handled) == 6, "the requests are handled")
+    assert handled == [b"batch", b"single", *[b"batch"] * 4]
+    assert "skipped 1 request(s)" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["Freelance", "BinaryStar"])
+def test_a_blocking_server_chooses_among_the_requests_that_came_during_its_handler(name):
+    handled = Counter()
+
+    def handle(frames, *token):
+        handled[frames[0]] += 1
+        if frames[0] == b"batch":
+            if handled[b"batch"] == 1:
+                single.send_multipart([b"", b"single"])
+            time.sleep(0.01)
+        if handled[b"single"]:
+            batch.close()
+        if server.dropped():
+            server.stop()
+        return frames
+
+    options = {"fair_queuing": True, "skip_disconnected": True}
+    with ThreadPoolExecutor(1) as threads, ExitStack() as stack:
+        if name == "Freelance":
+            server = stack.enter_context(patterns.FreelanceServer(ANY_PORT, **options))
+        else:
+            server, backup = map(stack.enter_context, star(patterns.BinaryStarServer, **options))
+            threads.submit(backup.serve, handle)
+            while not server.is_active:
+                server.serve(handle, for_s=0.01)
+        batch, single = (stack.enter_context(raw_socket(zmq.DEALER, connect=server.endpoint())) for _ in range(2))
+        batch.set(zmq.LINGER, PATIENCE_MS)
+        for _ in range(900):
+            batch.send_multipart([b"", b"batch"])
+        while not server.dropped() and handled[b"batch"] < 900:
+            server.serve(handle, for_s=0.1)
+        assert handled[b"single"] == 1
+        assert server.dropped() > 0
+
+
+@on_event_loop
+async def test_a_burst_beyond_the_limit_is_counted_and_names_the_option(caplog):
+    async with patterns.AsyncFreelanceServer(ANY_PORT, waiting=3) as server:
+        with raw_socket(zmq.DEALER, connect=server.endpoint()) as client:
+            for _ in range(5):
+                client.send_multipart([b"", b"x"])
+            await until(lambda: server.dropped() == 2 and "raise waiting=" in caplog.text, "the loss is reported")
+
+
+def test_a_lost_placeholder_delays_no_request_and_skipping_leaves_none_behind():
+    server = FreelanceServerMachine(10, SKIP)
+    for _ in range(3):
+        assert len(server.receive(0.0, CLIENTS, [b"C", b"id", b"x"])) == 1
+    assert len(server.queue.deliver_placeholders(unread=2)) == 1
+    server.unroutable(0.0, CLIENTS, b"C")
+    assert server.receive(0.0, CLIENTS, [b"D", b"id", b"x"]) == []
+    assert server.queue.unanswered == 1
+
+
+@on_event_loop
+async def test_a_server_that_is_opened_again_has_forgotten_its_queue():
+    server = patterns.AsyncFreelanceServer(ANY_PORT, waiting=2, fair_queuing=True)
+    async with server:
+        with raw_socket(zmq.DEALER, connect=server.endpoint()) as client:
+            for _ in range(3):
+                client.send_multipart([b"", b"old"])
+            await until(server.dropped, "the queue is full")
+    async with server, patterns.AsyncLazyPirateClient(server.endpoint(), timeout_s=60.0) as client:
+        handled = []
+        serving = asyncio.create_task(server.serve(lambda frames: handled.extend(frames) or frames))
+        assert await client.request(b"new") == handled == [b"new"]
+        serving.cancel()
+
+
+@pytest.mark.parametrize("option", ["fair_queuing", "skip_disconnected"])
+def test_an_option_must_be_a_boolean(option):
+    with pytest.raises(ConfigurationError, match=f"{option}='yes' must be True or False"):
+        patterns.MajordomoBroker(ANY_PORT, **{option: "yes"})
