@@ -7,7 +7,7 @@ A machine has one ``OverloadPolicy``, which creates its queues. By default, a qu
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -142,6 +142,9 @@ class QueueByClient(Generic[Request]):
 
     def __len__(self) -> int:
         return len(self._requests)
+
+    def __iter__(self) -> Iterator[Request]:
+        return iter(self._requests.values())
 
     def append(self, request: Request) -> None:
         if not self._requests:

@@ -10,6 +10,7 @@ import zmq
 
 from tests.patterns.peers import on_event_loop, raw_socket
 from tests.support.real_meshes import until
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.patterns import AsyncMajordomoBroker, AsyncMajordomoClient, AsyncMajordomoWorker, HandlerFailed
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.protocol import DeliverItem, ReportError
@@ -123,7 +124,7 @@ async def test_a_part_beyond_a_frame_limit_fails_the_request(limited):
         with pytest.raises(HandlerFailed, match=f"exceeded the {limited}'s max_frame_bytes"):
             await client.request("s", b"2000")
         assert await client.request("s", b"1") == [b"\0", b"end"]
-        serving.cancel()
+        await cancel_and_wait([serving])
 
 
 @on_event_loop

@@ -14,6 +14,7 @@ import zmq
 from tests.patterns.peers import PATIENCE_MS, free_endpoint, on_event_loop, raw_socket
 from tests.support.real_meshes import until
 from zmesh import patterns
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import ConfigurationError
 from zmesh.patterns import Limits, Pulse
 from zmesh.patterns.freelance import FreelanceServerMachine
@@ -241,6 +242,17 @@ def test_a_service_that_fills_the_broker_stops_no_other(waiting, has_worker, cap
     assert "service 'other'" in logged(broker, caplog)
 
 
+def test_a_broker_with_the_options_tells_titanic_that_a_request_waits():
+    answers = []
+    for options in (None, BOTH):
+        broker = MajordomoBrokerMachine(overload=options)
+        broker.receive(0.0, WORKERS, [b"W", b"", b"MDPW01", READY, b"s"])
+        for client in (b"B", b"C"):
+            broker.receive(0.0, WORKERS, [client, b"", b"MDPC01", b"s", b"x"])
+        answers.append(broker.receive(1.0, WORKERS, [b"C", b"", b"MDPC01", b"mmi.zmesh.work-time", b"s"]))
+    assert answers[0] == answers[1]
+
+
 def test_made_up_services_do_not_raise_the_limit():
     broker = MajordomoBrokerMachine(limits=Limits(waiting=10))
     for number in range(100):
@@ -315,7 +327,7 @@ async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_othe
             await until(lambda: not server.statistics().waiting, "the requests are forwarded")
             handled = [replier.recv_multipart()[-1] for _ in range(6)]
         else:
-            stack.callback(asyncio.create_task(worker.serve(handle)).cancel)
+            stack.push_async_callback(cancel_and_wait, [asyncio.create_task(worker.serve(handle))])
             await until(lambda: len(handled) == 6, "the requests are handled")
     assert handled == [b"batch", b"single", *[b"batch"] * 4]
     assert "skipped 1 request(s)" in caplog.text
@@ -387,7 +399,7 @@ async def test_a_server_that_is_opened_again_has_forgotten_its_queue():
         handled = []
         serving = asyncio.create_task(server.serve(lambda frames: handled.extend(frames) or frames))
         assert await client.request(b"new") == handled == [b"new"]
-        serving.cancel()
+        await cancel_and_wait([serving])
 
 
 @pytest.mark.parametrize("option", ["fair_queuing", "skip_disconnected"])

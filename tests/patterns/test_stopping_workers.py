@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 import zmq
@@ -13,6 +13,7 @@ import zmq
 from tests.patterns.peers import endpoint_of, on_event_loop, raw_socket
 from tests.support.real_meshes import until
 from zmesh import patterns
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.patterns import Limits, Pulse
 from zmesh.patterns.machine.protocol import SendMessage
 from zmesh.patterns.majordomo import MajordomoCodec
@@ -90,9 +91,7 @@ async def test_an_asyncio_worker_costs_an_attempt_only_if_its_handler_has_begun(
             await until(lambda: not broker.statistics().workers, "the worker has left")
             assert (broker.statistics().waiting, broker.dropped()) == ((0, 1) if has_begun else (1, 0))
             if has_begun:
-                serving.cancel()
-                with suppress(asyncio.CancelledError):
-                    await serving
+                await cancel_and_wait([serving])
 
 
 @pytest.mark.parametrize("queue_id", [b"", b"other", b"\xff\xfe", b"zmesh-queue1:x"])
