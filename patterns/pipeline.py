@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
@@ -45,6 +46,8 @@ from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE
 AT_ONCE: Final = 1000
 # After reading tasks for this long, a pipeline serves its workers and yields their results, before it reads more.
 READ_SLICE_S: Final = 0.001
+
+STOPPED: Final = "%(owner)s dropped %(count)d unfinished task(s), because stop() was called: submit them again"
 
 # A task is one frame, a list of frames or, with a codec, one value.
 Task = Any
@@ -88,7 +91,9 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         """
         check_counts(at_once=at_once)
         self._at_once = at_once
-        self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
+        # The queue must never drop a task. It needs no limit of its own, because ``at_once`` bounds it.
+        limits = Limits(work_s=work_s, waiting_s=math.inf, waiting=sys.maxsize, tries=tries)
+        self._machine = PipelineMachine(pulse, limits)
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         # These are the tasks of the current ``results`` call, by number. Late answers to earlier calls are ignored.
         self._unfinished: dict[bytes, Task] = {}
@@ -235,6 +240,7 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
                 continue
             done = self._driver.next_stream_part() if self._unfinished else None
             if done is None:
+                self._driver.losses.add(STOPPED, len(self._unfinished))
                 return
             yield done
 

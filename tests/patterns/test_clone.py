@@ -98,7 +98,7 @@ def test_a_server_drops_keys_beyond_its_limit() -> None:
     assert len(served.receive(0.0, CHANGES, encode_update(Update(b"a", value=b"1")))) == 1
     assert served.receive(0.0, CHANGES, encode_update(Update(b"b", value=b"1"))) == []
     assert len(served.receive(0.0, CHANGES, encode_update(Update(b"a", value=b"2")))) == 1
-    assert served.dropped == 1
+    assert served.dropped == served.losses.total == 1
 
 
 def test_a_long_snapshot_is_sent_in_pages_and_is_consistent() -> None:

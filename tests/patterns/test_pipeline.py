@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import zmq
 
-from tests.patterns.peers import end, start
+from tests.patterns.peers import PATIENCE_MS, end, on_event_loop, raw_socket, start
 from zmesh.errors import PeerLost, UsageError
 from zmesh.patterns import AsyncParanoidPirateWorker, AsyncPipeline, Limits, ParanoidPirateWorker, Pipeline, Pulse
 from zmesh.patterns.paranoid_pirate import WORKERS
@@ -122,3 +124,146 @@ def test_misuse_is_reported_and_stop_ends_the_wait_for_workers() -> None:
             next(pipeline.results(["text"]))
         threading.Timer(0.01, pipeline.stop).start()
         assert list(pipeline.results([b"a"])) == []
+        assert pipeline.dropped() == 1
+
+
+# -- slow sources ------------------------------------------------------------------------------------------------------
+
+PATIENCE_S = PATIENCE_MS / 1000
+PATIENT = Pulse(1.0, PATIENCE_S)
+
+
+@contextmanager
+def worker_of(endpoint: str, handle: Callable[[list[bytes]], object]) -> Iterator[None]:
+    with ParanoidPirateWorker(endpoint, pulse=PATIENT) as worker:
+        thread = threading.Thread(target=worker.serve, args=(handle,))
+        thread.start()
+        try:
+            yield
+        finally:
+            worker.stop()
+            thread.join()
+
+
+def slow_tasks(has_result: threading.Event) -> Iterator[bytes]:
+    """Produce a task every 20 ms until there is a result, but fewer than the default ``at_once``."""
+    for _ in range(900):
+        if has_result.wait(0.02):
+            return
+        yield b"task"
+    pytest.fail("the pipeline has yielded no result while it was reading tasks")
+
+
+def test_results_come_while_a_slow_source_is_read() -> None:
+    has_result = threading.Event()
+    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), list):
+        for _ in pipeline.results(slow_tasks(has_result)):
+            has_result.set()
+        assert pipeline.dropped() == 0
+
+
+@on_event_loop
+async def test_results_and_the_event_loop_run_while_a_slow_source_is_read() -> None:
+    has_result = threading.Event()
+    async with (
+        AsyncPipeline(ANYWHERE, pulse=PATIENT) as pipeline,
+        AsyncParanoidPirateWorker(pipeline.endpoint(), pulse=PATIENT) as worker,
+    ):
+        serving = asyncio.create_task(worker.serve(list))
+        async for _ in pipeline.results(slow_tasks(has_result)):
+            has_result.set()
+        serving.cancel()
+
+
+def test_workers_get_their_tasks_while_the_source_blocks_on_the_callers_thread() -> None:
+    handled = threading.Semaphore(0)
+
+    def handle(frames: list[bytes]) -> list[bytes]:
+        handled.release()
+        return frames
+
+    def bursts() -> Iterator[bytes]:
+        for _ in range(2):
+            assert threading.current_thread() is threading.main_thread()
+            yield from [b"task"] * 50
+            assert all(handled.acquire(timeout=PATIENCE_S) for _ in range(50))
+
+    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), handle):
+        assert len(list(pipeline.results(bursts()))) == 100
+
+
+def test_workers_get_heartbeats_while_the_source_blocks() -> None:
+    def nothing() -> Iterator[bytes]:
+        worker.send(b"\x01")
+        assert [worker.recv() for _ in range(3)] == [b"\x02"] * 3
+        yield from ()
+
+    with (
+        Pipeline(ANYWHERE, pulse=Pulse(0.02, PATIENCE_S)) as pipeline,
+        raw_socket(zmq.DEALER, connect=pipeline.endpoint()) as worker,
+    ):
+        assert list(pipeline.results(nothing())) == []
+
+
+def test_stop_ends_the_reading_of_a_slow_source() -> None:
+    def tasks() -> Iterator[bytes]:
+        pipeline.stop()
+        yield from slow_tasks(threading.Event())
+
+    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline:
+        assert list(pipeline.results(tasks())) == []
+
+
+@pytest.mark.parametrize("at_once", [1, 10])
+@on_event_loop
+async def test_an_async_source_is_read_while_results_are_yielded(at_once: int) -> None:
+    results: list[bytes] = []
+    has_results = asyncio.Event()
+
+    async def tasks() -> AsyncIterator[bytes]:
+        for number in range(50):
+            assert number < len(results) + at_once
+            yield b"%d" % number
+        await has_results.wait()
+        with pytest.raises(UsageError, match="still has tasks"):
+            await anext(pipeline.results([b"other"]))
+
+    async with (
+        asyncio.timeout(PATIENCE_S),
+        AsyncPipeline(ANYWHERE, at_once=at_once, pulse=PATIENT) as pipeline,
+        AsyncParanoidPirateWorker(pipeline.endpoint(), pulse=PATIENT) as worker,
+    ):
+        serving = asyncio.create_task(worker.serve(list))
+        async for task, _ in pipeline.results(tasks()):
+            results.append(task)
+            if len(results) == 50:
+                has_results.set()
+        serving.cancel()
+    assert results == [b"%d" % number for number in range(50)]
+
+
+@on_event_loop
+async def test_an_async_source_raises_its_error_and_is_cancelled_by_a_break() -> None:
+    is_cancelled = asyncio.Event()
+
+    async def failing() -> AsyncIterator[bytes]:
+        yield b"unanswered"
+        raise OSError("no camera")
+
+    async def endless() -> AsyncIterator[bytes]:
+        try:
+            yield b"task"
+            await asyncio.Event().wait()
+        finally:
+            is_cancelled.set()
+
+    async with asyncio.timeout(PATIENCE_S), AsyncPipeline(ANYWHERE, pulse=PATIENT) as pipeline:
+        with pytest.raises(OSError, match="no camera"):
+            await anext(pipeline.results(failing()))
+        async with AsyncParanoidPirateWorker(pipeline.endpoint(), pulse=PATIENT) as worker:
+            serving = asyncio.create_task(worker.serve(list))
+            async for _ in pipeline.results(endless()):
+                break
+            assert [task async for task, _ in pipeline.results([b"next"])] == [b"next"]
+            await is_cancelled.wait()
+            serving.cancel()

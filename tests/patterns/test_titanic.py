@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -32,7 +33,7 @@ from zmesh.patterns import (
 )
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, SendMessage
-from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
+from zmesh.patterns.majordomo import WORK_TIME, MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, Limits, WorkerMachine
 from zmesh.patterns.titanic import (
     ERROR,
@@ -45,7 +46,7 @@ from zmesh.patterns.titanic import (
     TitanicMachine,
     TitanicStore,
 )
-from zmesh.testing import Draw, Host, Settings, Subject, assert_holds, draw_scenario, run_trial
+from zmesh.testing import Draw, Host, Settings, Subject, World, assert_holds, draw_scenario, run_trial
 
 FAST = Pulse(heartbeat_s=0.1, silence_s=1.0)
 ID = b"0123456789abcdef0123456789abcdef"
@@ -93,9 +94,9 @@ class Talk:
         assert replies[0][:5] == [b"", b"MDPW01", b"\x03", b"C", b""]
         return replies[0][5:]
 
-    def answer(self, service: bytes, *body: bytes) -> None:
+    def answer(self, service: bytes, *body: bytes, now: float = 0.2) -> None:
         """Answer the caller's last request as the broker would."""
-        self._perform(0.2, self.machine.receive(0.2, "caller 0", [b"", b"MDPC01", service, *body]))
+        self._perform(now, self.machine.receive(now, "caller 0", [b"", b"MDPC01", service, *body]))
 
     def wait_until(self, now: float) -> None:
         self._perform(now, self.machine.handle_timeout(now))
@@ -156,6 +157,50 @@ def test_a_missing_or_silent_service_is_tried_again_later(store: TitanicStore) -
     talk.wait_until(40.0)  # no answer
     talk.wait_until(46.0)
     assert talk.asked() == [b"mmi.service", b"echo"]
+
+
+def overdue_request(store: TitanicStore) -> Talk:
+    """Return a Titanic that has asked the broker about its request at 31 s."""
+    talk = Talk(store)
+    talk.ask("titanic.request", b"echo", b"x")
+    talk.answer(b"mmi.service", b"200")
+    talk.broker.clear()
+    talk.wait_until(31.0)
+    assert talk.asked() == [b"mmi.zmesh.work-time", b"echo"]
+    return talk
+
+
+@pytest.mark.parametrize(
+    ("status", "losses"), [([b"200", b"30000"], 1), ([b"404"], 0), ([b"501"], 1), ([b"200", b"soon"], 1), ([], 0)]
+)
+def test_a_request_is_repeated_unless_the_broker_says_that_its_worker_has_time_left(store, status, losses) -> None:
+    talk = overdue_request(store)
+    if status:
+        talk.answer(b"mmi.zmesh.work-time", *status, now=31.0)
+    else:
+        talk.wait_until(36.0)
+    talk.wait_until(41.0)
+    assert talk.asked() == [b"mmi.service", b"echo"]
+    assert talk.machine.losses.total == losses
+
+
+def test_a_worker_has_the_rest_of_its_time(store: TitanicStore) -> None:
+    talk = overdue_request(store)
+    talk.answer(b"mmi.zmesh.work-time", b"200", b"10000", now=31.0)
+    talk.wait_until(50.9)
+    assert talk.broker == []
+    talk.wait_until(51.0)
+    assert talk.asked() == [b"mmi.zmesh.work-time", b"echo"]
+
+
+def test_the_brokers_answer_about_a_finished_request_is_ignored(store: TitanicStore) -> None:
+    talk = overdue_request(store)
+    talk.answer(b"echo", b"first", now=31.0)
+    talk.ask("titanic.close", ID)
+    talk.ask("titanic.request", b"echo", b"y")
+    talk.answer(b"mmi.zmesh.work-time", b"404")
+    talk.answer(b"echo", b"second")
+    assert talk.ask("titanic.reply", ID) == [OK, b"second"]
 
 
 def test_closed_requests_are_skipped_and_services_take_turns(store: TitanicStore) -> None:
@@ -256,6 +301,17 @@ def test_expired_requests_for_an_absent_service_are_forgotten(tmp_path: Path) ->
         talk.answer(b"mmi.service", b"404")
         talk.wait_until(6.0)
         assert talk.broker == []
+        assert talk.machine.losses.total == 3
+
+
+def test_a_reply_that_does_not_fit_on_the_disk_is_reported(store: TitanicStore, caplog) -> None:
+    talk = Talk(store)
+    talk.ask("titanic.request", b"echo", b"x")
+    talk.answer(b"mmi.service", b"200")
+    talk.answer(b"echo", bytes(2 * 10**6))
+    talk.machine.losses.flush()
+    assert "raise max_file_bytes=" in caplog.text
+    assert talk.ask("titanic.reply", ID) == [PENDING]
 
 
 # -- real sockets and processes ----------------------------------------------------------------------------------------
@@ -488,3 +544,132 @@ def test_the_simulation_notices_a_titanic_that_does_not_read_its_disk() -> None:
     subject = type("Ablated", (TitanicSubject,), {"titanic_class": ForgetsAtStart})
     failures = (run_trial(draw_scenario(TitanicSubject.settings, seed), subject).failure for seed in range(SEEDS))
     assert any("are not answered" in failure for failure in failures)
+
+
+# -- queues of slow requests, in the simulator -------------------------------------------------------------------------
+
+
+class SlowWorker(PatternProcess):
+    """Needs ``work_s`` for each request, and records the requests that it begins."""
+
+    def __init__(self, host: Host, service: bytes, work_s: float, runs: list[bytes]) -> None:
+        machine = WorkerMachine(MajordomoCodec(1), host.random("pauses"), service=service)
+        super().__init__(host, machine, {QUEUE: (BROKER, WORKERS)})
+        self._work_s = work_s
+        self._runs = runs
+
+    def arrived(self, outcome: Any) -> None:
+        self._runs.append(outcome.item[0])
+        self.host.after(self._work_s, lambda: self.perform(self.machine.reply(self.host.now, outcome.item)))
+
+
+class DirectClient(PatternProcess):
+    """Always has a request for the service ``slow``, which does not pass through Titanic."""
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host, MajordomoClientMachine(1, timeout_s=1000.0, tries=1), {SERVER: (BROKER, WORKERS)})
+
+    def start(self, now: float) -> None:
+        self.perform(self.machine.ask(now, b"slow", [b"direct"]))
+
+    def arrived(self, outcome: Any) -> None:
+        if isinstance(outcome, DeliverItem) and not outcome.item:
+            self.start(self.host.now)
+
+
+class StandardBroker(MajordomoBrokerMachine):
+    """Has only the management service of 8/MMI, like the Guide's brokers and those of 0.10."""
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        if WORK_TIME in frames:
+            return [SendMessage(WORKERS, [*frames[:4], b"501"])]
+        return super().receive(now, socket, frames)
+
+
+class Office(PatternProcess):
+    """A Titanic with the default timers and a faultless disk, in a world with a broker."""
+
+    def __init__(self, host: Host, callers: int) -> None:
+        self.disk = Disk()
+        machine = TitanicMachine(self.disk.new_id, host.random("titanic"), callers=callers)
+        super().__init__(host, machine, dict.fromkeys(machine.sockets, (BROKER, WORKERS)))
+
+    def arrived(self, outcome: Any) -> None:
+        job = outcome.item
+        self.host.after(
+            0.002, lambda: self.perform(self.machine.finish_job(self.host.now, job, *self.disk.do(job, False)))
+        )
+
+    def submit(self, service: bytes, count: int) -> list[bytes]:
+        """Store requests whose bodies are their ids, and return the ids."""
+        ids = [self.disk.new_id() for _ in range(count)]
+        self.disk.requests |= {request_id: [service, request_id] for request_id in ids}
+        self.machine.restore((request_id, service) for request_id in ids)
+        return ids
+
+
+@contextmanager
+def office_with(
+    workers: list[tuple[bytes, float]], broker: MajordomoBrokerMachine | None = None, callers: int = 4
+) -> Iterator[tuple[World, Office, list[bytes]]]:
+    """Start a broker, a Titanic, and a worker for each (service, work_s). The list has the requests that were begun."""
+    runs: list[bytes] = []
+    with closing(World(1)) as world:
+        world.add(BROKER, lambda host: PatternProcess(host, broker or MajordomoBrokerMachine(), {})).start()
+        for number, (service, work_s) in enumerate(workers):
+            world.add(f"worker{number}", partial(SlowWorker, service=service, work_s=work_s, runs=runs)).start()
+        titanic = world.add(TITANIC, lambda host: Office(host, callers))
+        titanic.start()
+        world.run_for(0.5)
+        yield world, titanic.process, runs
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize("broker", [MajordomoBrokerMachine, StandardBroker])
+@pytest.mark.parametrize(("work_s", "workers", "callers"), [(1.2, 1, 40), (12.0, 1, 4), (29.0, 2, 4)])
+def test_each_slow_request_runs_once(broker, work_s: float, workers: int, callers: int) -> None:
+    with office_with([(b"slow", work_s)] * workers, broker(), callers) as (world, office, runs):
+        ids = office.submit(b"slow", 2 * callers + 2)
+        world.run_for(len(ids) * work_s / workers + 90.0)
+        assert sorted(runs) == sorted(office.disk.answers) == ids
+        # A standard broker does not tell that it has dropped a request, so Titanic reports that as a timeout.
+        assert office.machine.losses.total == 0 or broker is StandardBroker
+
+
+@pytest.mark.computes
+def test_the_wait_behind_other_clients_does_not_count() -> None:
+    with office_with([(b"slow", 25.0)]) as (world, office, runs):
+        world.add(CLIENT, DirectClient).start()
+        ids = office.submit(b"slow", 1)
+        world.run_for(60.0)
+        assert runs[:2] == [b"direct", *ids]
+        assert list(office.disk.answers) == ids
+
+
+@pytest.mark.computes
+def test_a_request_that_the_broker_drops_is_not_overtaken_for_ever() -> None:
+    with office_with([(b"slow", 25.0)]) as (world, office, _):
+        ids = office.submit(b"slow", 100)
+        world.run_for(250.0)
+        assert set(ids[:4]) <= set(office.disk.answers)
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize(("callers", "quick_replies"), [(1, 0), (2, 10), (4, 10)])
+def test_a_slow_service_stops_no_other_unless_there_is_one_caller(callers: int, quick_replies: int) -> None:
+    with office_with([*[(b"slow", 25.0)] * 8, (b"quick", 0.01)], callers=callers) as (world, office, runs):
+        slow_ids = office.submit(b"slow", 20)
+        world.run_for(2.0)
+        office.submit(b"quick", 10)
+        world.run_for(5.0)
+        assert len(office.disk.answers) == quick_replies
+        assert len(set(runs) & set(slow_ids)) == callers
+
+
+@pytest.mark.computes
+def test_a_worker_that_exceeds_work_s_is_reported(caplog) -> None:
+    with office_with([(b"slow", 100.0)], MajordomoBrokerMachine(limits=Limits(work_s=200.0))) as (world, office, _):
+        office.submit(b"slow", 1)
+        world.run_for(33.0)
+        office.machine.losses.flush()
+    assert "no worker of b'slow' replied within work_s=30" in caplog.text
