@@ -175,6 +175,7 @@ class _BlockingSource(Iterator[Task]):
             self._read_began_at = math.inf
 
     def close(self) -> None:
+        self._read_began_at = math.inf  # Ctrl-C may have interrupted the end of a read.
         self._is_closed.set()
         # The garbage collector may close an abandoned ``results`` on any thread.
         if self._thread.is_alive() and self._thread is not threading.current_thread():
