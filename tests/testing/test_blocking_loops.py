@@ -1,4 +1,4 @@
-"""The simulated process of ``tests/support/blocking_loops.py`` behaves as a real one does."""
+"""The simulated process of ``blocking_loops.py`` behaves as a real one does."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from functools import partial
 
 import pytest
 
-from tests.support.blocking_loops import BlockingProcess, PollingLoop
-from zmesh.testing import Place, World
+from zmesh.testing import Place, World, blocking_loops
+from zmesh.testing.blocking_loops import BlockingProcess, PollingLoop
+from zmesh.transport import zeromq
 
 
 async def order_of_callbacks(make_readable) -> list[str]:
@@ -42,6 +43,10 @@ def test_polling_loop_orders_callbacks_readers_and_timers_as_asyncio_does() -> N
     task = loop.create_task(order_of_callbacks(readers.append))
     loop.run_ready()
     assert task.result() == expected == ["callback", "reader", "timer", "next iteration"]
+
+
+def test_simulated_readers_take_as_many_frames_at_a_time_as_real_ones() -> None:
+    assert blocking_loops.FRAMES_PER_TICK == zeromq.FRAMES_PER_TICK
 
 
 @pytest.mark.parametrize(("suspended_s", "returns_after_s"), [(0.0, 100.0), (200.0, 201.0)])

@@ -12,6 +12,7 @@ programs, and docs/design/02-simulator.md has the design.
 - ``trials``: many runs on all cores; replay, shrinking and reports.
 - ``loop``: an asyncio event loop in simulated time.
 - ``simulation``: runs asyncio programs on simulated hosts.
+- ``blocking_loops``: a process whose handlers block its event loop, for zmesh's own tests.
 - ``environment/``: the simulated ``Environment`` of an ``AgentNetwork``, which replaces sockets, keys and discovery.
 - ``storage/``: the stores and journals of simulated nodes.
 - ``authority``: the certificate authority of a simulated mesh.

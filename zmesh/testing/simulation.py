@@ -108,7 +108,7 @@ class CoroutineProcess(Process):
     simulation.
     """
 
-    _loop_class = VirtualLoop
+    _loop_class: type[VirtualLoop] = VirtualLoop
 
     def __init__(self, host: Host, main: Main) -> None:
         """Internal. Only zmesh creates these objects."""

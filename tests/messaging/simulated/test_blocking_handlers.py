@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from tests.support import directed as support
-from tests.support.blocking_loops import BlockingProcess
 from tests.support.directed import DirectedNode
 from zmesh import LossCause, MessagePriority, Overflow, RequestTimeout
+from zmesh.testing.blocking_loops import BlockingProcess
 
 directed = partial(support.directed, longest_s=4000)
 ARM = 2

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from tests.support import directed as support
-from tests.support.blocking_loops import BlockingProcess
 from tests.support.directed import DirectedNode
 from tests.support.real_meshes import near_size, node_of
 from zmesh import AgentMessage, MessageType, RequestTimeout
 from zmesh.testing import Delay, Rule
+from zmesh.testing.blocking_loops import BlockingProcess
 
 directed = partial(support.directed, longest_s=4000)
 ROBOT = 2

@@ -15,12 +15,13 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from zmesh.testing import CoroutineProcess, Host
 from zmesh.testing.environment.data_plane import CARRIED, DataFrame
 from zmesh.testing.loop import VirtualLoop
-from zmesh.testing.simulation import Main
-from zmesh.transport.zeromq import FRAMES_PER_TICK
+from zmesh.testing.simulation import CoroutineProcess, Main
+from zmesh.testing.world import Host
 
+# A reader in ``transport/zeromq.py`` handles this many frames in one callback.
+FRAMES_PER_TICK: Final = 32
 # ZeroMQ's thread is suspended too. Afterwards it needs this long to fetch frames from the kernel, while the loop runs.
 REFILL_S: Final = 0.001
 
@@ -57,6 +58,7 @@ class BlockingProcess(CoroutineProcess):
     """
 
     _loop_class = PollingLoop
+    loop: PollingLoop
 
     def __init__(self, host: Host, main: Main) -> None:
         super().__init__(host, main)
