@@ -496,6 +496,7 @@ class WorkerQueueMachine(QueueMachine):
             return []
         if request.tries >= self._limits.tries or request.is_partly_answered:
             return self.give_up(worker.service, request)
+        request.failure = None
         request.expires_at = now + self._limits.waiting_s
         worker.service.waiting.appendleft(request)
         self._waiting_count += 1

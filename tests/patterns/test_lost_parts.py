@@ -106,6 +106,16 @@ def test_a_retry_is_not_blamed_for_the_oversized_reply_to_an_earlier_attempt():
     assert client.receive(1.0, SERVER, [b"MDPC02", b"\x03", b"s", b"end"])[0] == DeliverItem([b"end"])
 
 
+def test_another_worker_is_not_blamed_for_the_oversized_reply_of_a_lost_one():
+    chain = Chain(RELEASED)
+    chain.broker.receive(0.0, WORKERS, [b"V", b"MDPW02", b"\x01", b"s"])
+    chain.broker.receive(0.0, WORKERS, [RELEASED, b"MDPC02", b"\x01", b"s", b"x"])
+    chain.broker.dropped_oversized(WORKERS, b"W")
+    chain.broker.receive(0.0, WORKERS, [b"W", b"MDPW02", b"\x06"])
+    (answer,) = chain.broker.receive(0.0, WORKERS, [b"V", b"MDPW02", b"\x04", RELEASED, b"", b"end"])
+    assert answer.frames[-1] == b"end"
+
+
 @pytest.mark.parametrize("limited", ["broker", "client"])
 @on_event_loop
 async def test_a_part_beyond_a_frame_limit_fails_the_request(limited):

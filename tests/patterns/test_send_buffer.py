@@ -72,3 +72,18 @@ def test_a_full_buffer_counts_what_it_drops_and_recovers(context):
         assert buffer.add([b"3"])
         buffer.discard()
         assert losses.total == 2
+
+
+def test_a_client_that_fills_the_buffer_leaves_the_others_their_share():
+    room = []
+
+    def send(frames):
+        if frames[0] not in room:
+            raise zmq.Again
+        room.remove(frames[0])
+
+    buffer = SendBuffer(send, 6 * held_bytes([b"A", b"x"]), LossReporter(), is_router=True)
+    assert [sum(buffer.add([peer, b"x"]) for _ in range(10)) for peer in (b"A", b"B", b"C")] == [6, 3, 2]
+    room.append(b"C")
+    buffer.flush()
+    assert [buffer.add([b"C", b"x"]) for _ in range(2)] == [True, False]

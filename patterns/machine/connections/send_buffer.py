@@ -28,7 +28,11 @@ NOT_FLUSHED: Final = (
 
 
 class SendBuffer:
-    """Keeps each peer's messages in order. ``limit_bytes`` applies to all peers together."""
+    """Keeps each peer's messages in order.
+
+    ``limit_bytes`` applies to all peers together. A peer can always use an equal share of it, however much the others
+    have, so that one slow client does not break the streams of all others.
+    """
 
     def __init__(
         self, send: Callable[[Frames], None], limit_bytes: int, losses: LossReporter, *, is_router: bool
@@ -39,6 +43,7 @@ class SendBuffer:
         self._is_router = is_router
         self._queues: dict[bytes, deque[Frames]] = {}
         self._size_bytes = 0
+        self._bytes_by_peer: dict[bytes, int] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -60,12 +65,19 @@ class SendBuffer:
     def add(self, frames: Frames) -> bool:
         """Buffer a message that ZeroMQ has refused. Returns False if the buffer is full too."""
         size_bytes = held_bytes(frames)
-        if self._size_bytes + size_bytes > self._limit_bytes:
+        peer = frames[0] if self._is_router else b""
+        peer_bytes = self._bytes_by_peer.get(peer, 0) + size_bytes
+        if self._size_bytes + size_bytes > self._limit_bytes and peer_bytes > self._share_bytes(peer):
             self._losses.add(BUFFER_FULL, limit_mib=self._limit_bytes // 2**20)
             return False
         self._size_bytes += size_bytes
-        self._queues.setdefault(frames[0] if self._is_router else b"", deque()).append(frames)
+        self._bytes_by_peer[peer] = peer_bytes
+        self._queues.setdefault(peer, deque()).append(frames)
         return True
+
+    def _share_bytes(self, peer: bytes) -> int:
+        peers = len(self._queues) if peer in self._queues else len(self._queues) + 1
+        return self._limit_bytes // peers
 
     def flush(self) -> None:
         """Pass as many messages to ZeroMQ as it accepts now."""
@@ -83,6 +95,7 @@ class SendBuffer:
         """Drop the buffered messages, because the socket is closing."""
         self._losses.add(NOT_FLUSHED, sum(map(len, self._queues.values())))
         self._queues.clear()
+        self._bytes_by_peer.clear()
         self._size_bytes = 0
 
     def _flush_peer(self, peer: bytes) -> None:
@@ -96,5 +109,8 @@ class SendBuffer:
                 # A client that has disconnected no longer wants its reply.
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
-            self._size_bytes -= held_bytes(queue.popleft())
+            size_bytes = held_bytes(queue.popleft())
+            self._size_bytes -= size_bytes
+            self._bytes_by_peer[peer] -= size_bytes
         del self._queues[peer]
+        del self._bytes_by_peer[peer]
