@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final, Generic, NamedTuple
 
 import zmq
+from msgspec import Struct
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
@@ -57,7 +58,7 @@ STEPPED_DOWN: Final = (
 )
 
 
-class BinaryStarRequest(NamedTuple):
+class BinaryStarRequest(Struct, frozen=True):
     """A client's request. ``token`` is the fencing token that the server had when the request arrived."""
 
     token: int
@@ -705,7 +706,7 @@ class _ClientWork:
         self.held = None
         replies = [effect for request, body in held.replies for effect in self._queue.answer(request, body)]
         # The held requests have not reached the handler yet, so they get the token of the new active period.
-        requests = [request._replace(token=new_token) for request in held.requests]
+        requests = [BinaryStarRequest(new_token, request.address, request.body) for request in held.requests]
         return [*replies, *(effect for request in requests for effect in self._queue.deliver(request))]
 
     def drop_held(self) -> None:

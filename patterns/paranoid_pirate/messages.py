@@ -5,7 +5,9 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply
 from zmesh.patterns.machine.protocol import (
@@ -36,7 +38,7 @@ class WorkerCommand(enum.Enum):
     LEAVE = "leave"
 
 
-class WorkerMessage(NamedTuple):
+class WorkerMessage(Struct, frozen=True):
     """A command with its arguments."""
 
     command: WorkerCommand
