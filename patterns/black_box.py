@@ -17,7 +17,7 @@ from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
-from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.settings import backlog_limit_of, endpoints_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 # The name of the SUB socket that reads from the publishers.
@@ -45,6 +45,7 @@ class _BlackBoxReader(NamedListener):
         *,
         topics: bytes | Sequence[bytes] = (b"",),
         waiting: int = MAX_WAITING,
+        max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -56,6 +57,7 @@ class _BlackBoxReader(NamedListener):
             workers: One listening address for each worker's PULL socket.
             topics: The topic prefixes to subscribe to. The default matches every topic.
             waiting: The maximum number of queued messages per worker. Further messages are dropped.
+            max_backlog_bytes: If given, the reader drops messages when it is this far behind, which bounds its memory.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ options for the SUB socket.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -64,7 +66,12 @@ class _BlackBoxReader(NamedListener):
         self._machine = BlackBoxMachine(len(workers))
         configs = {
             FEED: SocketConfig(
-                zmq.SUB, publishers, options=options, subscriptions=topics, max_frame_bytes=max_frame_bytes
+                zmq.SUB,
+                publishers,
+                options=options,
+                subscriptions=topics,
+                max_frame_bytes=max_frame_bytes,
+                max_backlog_bytes=backlog_limit_of(max_backlog_bytes),
             )
         }
         for number, endpoint in enumerate(workers):
@@ -72,7 +79,10 @@ class _BlackBoxReader(NamedListener):
         self._drive(self._machine, configs, context)
 
     def dropped(self) -> dict[str, int]:  # type: ignore[override]  # this class has a count for each worker
-        """How many messages were dropped for each worker, because it was absent or too slow."""
+        """How many messages were dropped for each worker, because it was absent or too slow.
+
+        Messages that have exceeded ``max_backlog_bytes`` are counted under ``"feed"``.
+        """
         return dict(self._machine.dropped)
 
 
@@ -104,9 +114,9 @@ class BlackBoxMachine(PatternMachine[None]):
         return [SendMessage(self._sockets[worker], frames)]
 
     def count_lost(self, socket: str, messages: int) -> None:
-        """Count the queued messages that were discarded when a worker's connection ended."""
-        self.dropped[socket] += messages
-        self.losses.add(LOST_WITH_CONNECTION, messages, worker=socket)
+        self.dropped[socket] = self.dropped.get(socket, 0) + messages
+        if socket != FEED:
+            self.losses.add(LOST_WITH_CONNECTION, messages, worker=socket)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         """Count a message that could not be queued, because its worker is absent or its queue is full."""

@@ -15,6 +15,7 @@ from zmesh.base.public import exported_from
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import backlog_limit_of
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 # The names of the proxy's sockets.
@@ -32,6 +33,7 @@ class _EspressoProxy(NamedListener):
         subscribers: str,
         tap: str,
         *,
+        max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         publisher_options: Options | None = None,
@@ -40,7 +42,13 @@ class _EspressoProxy(NamedListener):
         # Forward duplicate subscriptions too, because a last-value cache upstream must notice every new subscriber.
         verbose: Options = {zmq.XPUB_VERBOSER: 1}
         configs = {
-            PUBLISHERS: SocketConfig(zmq.XSUB, publishers, options=publisher_options, max_frame_bytes=max_frame_bytes),
+            PUBLISHERS: SocketConfig(
+                zmq.XSUB,
+                publishers,
+                options=publisher_options,
+                max_frame_bytes=max_frame_bytes,
+                max_backlog_bytes=backlog_limit_of(max_backlog_bytes),
+            ),
             SUBSCRIBERS: SocketConfig(
                 zmq.XPUB,
                 bind=[subscribers],
@@ -63,6 +71,7 @@ class EspressoProxy(_EspressoProxy, BlockingService[None]):
     The proxy connects to one or several ``publishers``, and listens at ``subscribers``.
 
     ``options`` are for the sockets that listen, ``publisher_options`` for the one that connects.
+    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
     """
 
 

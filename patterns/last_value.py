@@ -21,7 +21,7 @@ from zmesh.patterns.gap_detection.publisher_machine import HEARTBEAT_S, KEPT_BYT
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Listener
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
-from zmesh.patterns.machine.settings import check_counts
+from zmesh.patterns.machine.settings import backlog_limit_of, check_counts
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 # The name of the socket that connects to the publishers.
@@ -44,6 +44,7 @@ class _LastValueCache(Listener[None]):
         kept_bytes: int = KEPT_BYTES,
         max_topics: int = MAX_TOPICS,
         heartbeat_s: float = HEARTBEAT_S,
+        max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         source_options: Options | None = None,
@@ -57,7 +58,12 @@ class _LastValueCache(Listener[None]):
         configs = {
             SUBSCRIBERS: publisher_socket(endpoint, max_frame_bytes, options),
             SOURCES: SocketConfig(
-                zmq.SUB, sources, options=source_options, subscriptions=[b""], max_frame_bytes=max_frame_bytes
+                zmq.SUB,
+                sources,
+                options=source_options,
+                subscriptions=[b""],
+                max_frame_bytes=max_frame_bytes,
+                max_backlog_bytes=backlog_limit_of(max_backlog_bytes),
             ),
         }
         self._drive(LastValueMachine(publisher, max_topics=max_topics), configs, context)
@@ -70,6 +76,8 @@ class LastValueCache(_LastValueCache, BlockingService[None]):
     The cache connects to the publishers at ``sources``, using the socket options ``source_options``. It listens for
     subscribers at ``endpoint``, using ``options``. It caches up to ``max_topics`` topics. It also keeps ``kept_bytes``
     bytes of messages for retransmission.
+
+    With ``max_backlog_bytes``, the cache drops messages when it is that far behind, which bounds its memory.
     """
 
 

@@ -10,17 +10,20 @@ blocking code and asyncio. Their ``_drive`` creates the *driver*, which connects
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
+from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.connections.read_ahead import BEHIND, TOO_FAR_BEHIND
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, RequestQueue
-from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
-from zmesh.patterns.machine.settings import check_counts, check_times
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 # The names of the sockets.
 PUBLISHERS: Final = "publishers"
@@ -52,14 +55,23 @@ class _PublicationProxy(NamedListener):
         publishers: str,
         subscribers: str,
         *,
+        max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         self._machine = PublicationProxyMachine()
         configs = {
-            PUBLISHERS: SocketConfig(zmq.XSUB, bind=publishers, options=options, max_frame_bytes=max_frame_bytes),
-            SUBSCRIBERS: SocketConfig(zmq.XPUB, bind=subscribers, options=options, max_frame_bytes=max_frame_bytes),
+            PUBLISHERS: SocketConfig(
+                zmq.XSUB,
+                bind=publishers,
+                options=options,
+                max_frame_bytes=max_frame_bytes,
+                max_backlog_bytes=backlog_limit_of(max_backlog_bytes),
+            ),
+            SUBSCRIBERS: SocketConfig(
+                zmq.XPUB, bind=subscribers, options=options, max_frame_bytes=max_frame_bytes, queue_option=SNDHWM_OPTION
+            ),
         }
         self._drive(self._machine, configs, context)
 
@@ -73,6 +85,8 @@ class PublicationProxy(_PublicationProxy, BlockingService[None]):
     """Forwards messages from publishers to subscribers. Call ``run`` to serve.
 
     PUB sockets connect to the address ``publishers``, and SUB sockets to the address ``subscribers``.
+
+    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
     """
 
 
@@ -124,12 +138,16 @@ class _RequestProxy(NamedListener):
         waiting_s: float = WAITING_S,
         fair_queuing: bool = False,
         skip_disconnected: bool = False,
+        max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         overload = OverloadOptions(fair_queuing, skip_disconnected)
-        self._machine = RequestProxyMachine(waiting=waiting, waiting_s=waiting_s, overload=overload)
+        limit_bytes = backlog_limit_of(max_backlog_bytes)
+        self._machine = RequestProxyMachine(
+            waiting=waiting, waiting_s=waiting_s, overload=overload, limit_bytes=limit_bytes
+        )
         configs = {
             CLIENTS: SocketConfig(
                 zmq.ROUTER,
@@ -137,8 +155,16 @@ class _RequestProxy(NamedListener):
                 options=options,
                 max_frame_bytes=max_frame_bytes,
                 reports_departures=skip_disconnected,
+                queue_option=SNDHWM_OPTION,
+                max_backlog_bytes=limit_bytes,
             ),
-            SERVERS: SocketConfig(zmq.DEALER, bind=servers, options=options, max_frame_bytes=max_frame_bytes),
+            SERVERS: SocketConfig(
+                zmq.DEALER,
+                bind=servers,
+                options=options,
+                max_frame_bytes=max_frame_bytes,
+                max_backlog_bytes=limit_bytes,
+            ),
         }
         self._drive(self._machine, configs, context)
 
@@ -155,6 +181,8 @@ class RequestProxy(_RequestProxy, BlockingService[None]):
 
     While no server is connected, up to ``waiting`` requests are queued, each for at most ``waiting_s`` seconds.
     ``fair_queuing`` and ``skip_disconnected`` apply to that queue.
+
+    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
     """
 
 
@@ -167,6 +195,11 @@ class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
 POLL_INTERVAL_S: Final = 0.05
 # A proxy forwards requests to busy servers too, and cannot skip those.
 OVERLOAD_ADVICE: Final = "use a ParanoidPirateQueue with skip_disconnected=True"
+
+TOO_MANY: Final = "%(owner)s dropped %(count)d request(s), because %(limit)d were waiting for a server: raise waiting="
+EXPIRED: Final = (
+    "%(owner)s dropped %(count)d request(s), because no server took them within %(limit_s)g s: raise waiting_s="
+)
 
 
 class _WaitingRequest(NamedTuple):
@@ -182,7 +215,12 @@ class RequestProxyMachine(PatternMachine[None]):
     """Forwards requests and replies, and queues requests while no server can accept them."""
 
     def __init__(
-        self, *, waiting: int = MAX_WAITING, waiting_s: float = WAITING_S, overload: OverloadOptions | None = None
+        self,
+        *,
+        waiting: int = MAX_WAITING,
+        waiting_s: float = WAITING_S,
+        overload: OverloadOptions | None = None,
+        limit_bytes: float = math.inf,
     ) -> None:
         check_counts(waiting=waiting)
         check_times(waiting_s=waiting_s)
@@ -190,6 +228,9 @@ class RequestProxyMachine(PatternMachine[None]):
         self._waiting_s = waiting_s
         self._overload = OverloadPolicy(overload, self.losses, OVERLOAD_ADVICE)
         self._waiting: RequestQueue[_WaitingRequest] = self._overload.new_queue()
+        self._limit_bytes = limit_bytes
+        # This is the size of the waiting requests, or None if the queue has removed some since they were measured.
+        self._waiting_bytes: int | None = 0
         # If the driver cannot send a request, it passes only the frames back to ``unsent``. So the expiry time of the
         # latest request is kept here.
         self._last_sent_expires_at = 0.0
@@ -208,15 +249,11 @@ class RequestProxyMachine(PatternMachine[None]):
         if not self._waiting:
             self._last_sent_expires_at = now + self._waiting_s
             return [SendMessage(SERVERS, frames)]
-        if len(self._waiting) >= self._max_waiting:
-            self._dropped += 1
-            if not self._waiting.make_room(frames[0]):
-                return []
-        self._waiting.append(_WaitingRequest(now + self._waiting_s, frames))
+        self._enqueue(_WaitingRequest(now + self._waiting_s, frames))
         return []
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
-        self._dropped += self._overload.disconnected(routing_id, [self._waiting])
+        self._count_removed(self._overload.disconnected(routing_id, [self._waiting]))
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         """Requeue a request that no server could accept, or drop a reply whose client has disconnected."""
@@ -225,6 +262,7 @@ class RequestProxyMachine(PatternMachine[None]):
             self._overload.reply_unsent(frames[0], self._answers)
         else:
             self._waiting.appendleft(_WaitingRequest(self._last_sent_expires_at, frames))
+            self._add_bytes(held_bytes(frames))
             self._try_at = now + POLL_INTERVAL_S
         return []
 
@@ -234,13 +272,49 @@ class RequestProxyMachine(PatternMachine[None]):
         The next deadline is set to ``now``, so that the queue keeps draining. If the send fails, ``unsent`` postpones
         that deadline.
         """
-        self._dropped += self._waiting.remove_oldest_while(lambda request: request.expires_at <= now)
+        expired = self._waiting.remove_oldest_while(lambda request: request.expires_at <= now)
+        self._count_removed(expired)
+        self.losses.add(EXPIRED, expired, limit_s=self._waiting_s)
         if not self._waiting:
             self._try_at = None
             return []
         self._try_at = now
         self._last_sent_expires_at, frames = self._waiting.popleft()
+        self._add_bytes(-held_bytes(frames))
         return [SendMessage(SERVERS, frames)]
 
     def next_deadline(self) -> float | None:
         return self._try_at
+
+    def _enqueue(self, request: _WaitingRequest) -> None:
+        """Queue a request behind others. If it does not fit, drop it, or with ``fair_queuing`` perhaps others."""
+        size_bytes = held_bytes(request.frames)
+        while self._waiting:
+            if len(self._waiting) >= self._max_waiting:
+                self.losses.add(TOO_MANY, limit=self._max_waiting)
+            elif self._limit_bytes < math.inf and self._measure() + size_bytes > self._limit_bytes:
+                self.losses.add(TOO_FAR_BEHIND, limit=self._limit_bytes)
+            else:
+                break
+            if not self._waiting.make_room(request.frames[0]):
+                self._dropped += 1
+                return
+            self._count_removed(1)
+        self._waiting.append(request)
+        self._add_bytes(size_bytes)
+        if self._limit_bytes == math.inf and self._measure() >= BACKLOG_BYTES:
+            self.losses.warn(BEHIND, limit_mib=BACKLOG_BYTES // 2**20)
+
+    def _count_removed(self, requests: int) -> None:
+        if requests:
+            self._dropped += requests
+            self._waiting_bytes = None
+
+    def _add_bytes(self, size_bytes: int) -> None:
+        if self._waiting_bytes is not None:
+            self._waiting_bytes += size_bytes
+
+    def _measure(self) -> int:
+        if self._waiting_bytes is None:
+            self._waiting_bytes = sum(held_bytes(request.frames) for request in self._waiting)
+        return self._waiting_bytes

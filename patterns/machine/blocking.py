@@ -86,7 +86,7 @@ class _IdleSockets:
 
         The messages go to the state machine if ``run_machine`` is set, and otherwise to the sockets' bounded backlogs.
         """
-        if self._losses.total:
+        if self._losses.is_in_use:
             self._losses.report(time.monotonic())
         has_lock = self._lock.try_acquire()
         if not has_lock:
@@ -503,7 +503,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._more_to_read.clear()
                 return False
             self._more_to_read[name] = None
-        if self._machine.read_ahead > 1:
+        if source.read_ahead is not None:
+            self._receive_batch(name)
+        elif self._machine.read_ahead > 1:
             # The machine wants small messages in batches, so also read those that are already waiting.
             for _ in range(1, self._machine.read_ahead):
                 if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
@@ -595,6 +597,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._name_by_descriptor[socket.fileno()] = name
         self._poll_items.append((socket, POLLIN))
         self._polls_until = math.inf
+
+    def _read_later(self, name: str) -> None:
+        self._more_to_read[name] = None
 
     def _unwatch(self, name: str, socket: Socket) -> None:
         del self._name_by_socket[socket]

@@ -19,6 +19,7 @@ from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, Requ
 from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
+from zmesh.patterns.machine.connections.read_ahead import TOO_FAR_BEHIND, ReadAhead
 from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage
 from zmesh.patterns.machine.ineffective_options import warn_of_ineffective_options
 from zmesh.patterns.machine.protocol import (
@@ -119,6 +120,10 @@ class Driver(ABC, Generic[Item]):
     @abstractmethod
     def _unwatch(self, name: str, socket: Socket) -> None:
         """Stop reading this socket, which is about to be closed."""
+
+    @abstractmethod
+    def _read_later(self, name: str) -> None:
+        """Read this socket again soon, even if ZeroMQ announces no message."""
 
     @abstractmethod
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
@@ -283,9 +288,30 @@ class Driver(ABC, Generic[Item]):
         source = self._sockets.get(name)
         if source is None or not source.can_receive:
             return False
+        if source.read_ahead is not None:
+            return self._forward_batch(source, source.read_ahead)
         for _ in range(MESSAGES_PER_BATCH):  # noqa: SIM110  # a generator is slower, and every message passes here
             if self._receive(source, NOBLOCK) is None:
                 return False
+        return True
+
+    def _forward_batch(self, source: PatternSocket, read_ahead: ReadAhead) -> bool:
+        """Receive one batch on a proxy's socket, and read ahead if many messages are waiting."""
+        receive = self._receive
+        left = MESSAGES_PER_BATCH
+        # The first message of each step reports any that were dropped before it, and tells the size of the others.
+        while left > 0 and (message := receive(source, NOBLOCK)) is not None:
+            count = read_ahead.count_per_step(message)
+            for _ in range(1, count):
+                if receive(source, NOBLOCK) is None:
+                    read_ahead.behind_since = None
+                    return False
+            left -= count
+            source.fill_backlog()
+        if left > 0:
+            read_ahead.behind_since = None
+            return False
+        self._read_later(source.name)
         return True
 
     def _receive_one(self, name: str) -> bool:
@@ -335,7 +361,7 @@ class Driver(ABC, Generic[Item]):
         for pattern_socket in self._sockets.values():
             for progress in pattern_socket.sample():
                 self._machine.progress(now, progress)
-        if self.losses.total:
+        if self.losses.is_in_use:
             self.losses.report(now)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
@@ -475,7 +501,10 @@ class Driver(ABC, Generic[Item]):
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
-        if not self._machine.skips_messages:
+        if self._configs[name].max_backlog_bytes not in (None, math.inf):
+            self.losses.add(TOO_FAR_BEHIND, overflow.messages, limit=overflow.limit_bytes)
+            self._machine.count_lost(name, overflow.messages)
+        elif not self._machine.skips_messages:
             self.losses.add(
                 OVERFLOWED,
                 overflow.messages,

@@ -49,16 +49,25 @@ class LossReporter:
     def __init__(self) -> None:
         self.owner = "a pattern"
         self.total = 0
+        # Until this is true, ``report`` has nothing to do, and the driver needs no timer for it.
+        self.is_in_use = False
         self._tallies: dict[str, _Tally] = {}
 
     def add(self, warning: str, count: int = 1, **details: object) -> None:
         """Count lost messages. ``details`` has further values for ``warning``, of which the latest are logged."""
-        if not count:
-            return
+        if count:
+            self.total += count
+            self._record(warning, count, details)
+
+    def warn(self, warning: str, **details: object) -> None:
+        """Have a warning logged under the same rate limit, although nothing was lost yet."""
+        self._record(warning, 1, details)
+
+    def _record(self, warning: str, count: int, details: dict[str, object]) -> None:
+        self.is_in_use = True
         tally = self._tallies.get(warning) or self._tallies.setdefault(warning, _Tally())
         tally.details = details
         tally.count += count
-        self.total += count
 
     def add_and_log(self, warning: str, count: int, **details: object) -> None:
         """Count and log a loss at once. Use this only for the end of a connection, which happens once for each peer."""

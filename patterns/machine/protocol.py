@@ -148,7 +148,7 @@ class PatternMachine(Generic[Item]):
         """
 
     def count_lost(self, socket: str, messages: int) -> None:
-        """Record that a PUSH socket has discarded queued messages, because their connection has ended."""
+        """Record messages that a PUSH socket has lost with a connection, or that exceeded ``max_backlog_bytes``."""
 
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
         """Tell the driver which peers of a ROUTER socket to watch for large messages in transit.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -43,6 +44,14 @@ def check_counts(**given: int) -> None:
     for name, value in given.items():
         if not _is_above_zero(value, int):
             raise ConfigurationError(f"{name}={value!r} must be a whole number above 0")
+
+
+def backlog_limit_of(max_backlog_bytes: int | None) -> float:
+    """Check a proxy's argument ``max_backlog_bytes``, and return its limit, which is infinite for None."""
+    if max_backlog_bytes is None:
+        return math.inf
+    check_counts(max_backlog_bytes=max_backlog_bytes)
+    return max_backlog_bytes
 
 
 def is_number(value: object, below: float) -> bool:

@@ -103,6 +103,8 @@ class SocketConfig:
     queue_option: str = ""
     # If true, this connecting socket sends replies. Unlike a client's requests, no caller learns of their loss.
     sends_replies: bool = False
+    # A proxy sets this on the sockets whose messages it forwards. With infinity, it only warns when it falls behind.
+    max_backlog_bytes: float | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):

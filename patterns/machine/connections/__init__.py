@@ -9,6 +9,7 @@ losses.py          counts the queued messages that are lost with a connection
 subscriber_queues.py  disconnects a subscriber that is too many bytes behind
 linger.py          reports the messages that are not sent before a socket closes
 outages.py         reports the messages that a publisher loses while it reconnects
+read_ahead.py      measures how far a proxy is behind its senders, and limits that on request
 send_buffer.py     holds the parts of a streamed reply that exceed ZeroMQ's queue
 backlog.py         limits the memory of messages that arrive while a synchronous program is busy with other work
 """

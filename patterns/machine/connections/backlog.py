@@ -11,6 +11,7 @@ does it send them, because a hub and its peers must not look dead while they are
 from __future__ import annotations
 
 import atexit
+import math
 import threading
 import time
 from collections import deque
@@ -27,6 +28,8 @@ from zmesh.patterns.machine.frames import NOBLOCK
 DRAIN_INTERVAL_S: Final = 0.1
 # Draining one socket stops after this long, so that a flood cannot starve other sockets or the user's next call.
 MAX_DRAIN_S: Final = 0.5
+# Draining checks the limit and the clock after this many bytes.
+FILL_STEP_BYTES: Final = 128 * 1024
 FRAME_OVERHEAD_BYTES: Final = 64  # This is Python's memory overhead per frame.
 
 
@@ -50,7 +53,7 @@ class Backlog:
     def __init__(self, limit_bytes: float) -> None:
         self._limit_bytes = limit_bytes
         self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # (message, size in bytes)
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._dropped = 0
 
     def __bool__(self) -> bool:
@@ -59,17 +62,47 @@ class Backlog:
     def fill(self, receive: Callable[[int], list[bytes]]) -> bool:
         """Move a socket's waiting messages into the backlog. Returns whether the backlog is non-empty."""
         until = time.monotonic() + MAX_DRAIN_S
-        while time.monotonic() < until:
+        has_more = True
+        while has_more and time.monotonic() < until:
+            has_more = self.read(receive, FILL_STEP_BYTES)
+            self.trim()
+        return bool(self._entries)
+
+    def read(self, receive: Callable[[int], list[bytes]], step_bytes: int) -> bool:
+        """Receive about ``step_bytes`` of messages, regardless of the limit. Returns whether more may be waiting."""
+        append = self._entries.append
+        until_bytes = self.size_bytes + step_bytes
+        while self.size_bytes < until_bytes:
             try:
                 message = receive(NOBLOCK)
             except zmq.Again:
-                break
+                return False
             except MessageTooLarge as error:
+                self.size_bytes += FRAME_OVERHEAD_BYTES
                 # The traceback would keep the large message in memory.
-                self._append(error.with_traceback(None), FRAME_OVERHEAD_BYTES)
+                append((error.with_traceback(None), FRAME_OVERHEAD_BYTES))
             else:
-                self._append(message, held_bytes(message))
-        return bool(self._entries)
+                # This loop is twice as fast as ``held_bytes``, and a proxy that is behind passes every message here.
+                size = 0
+                for frame in message:
+                    size += len(frame) + FRAME_OVERHEAD_BYTES
+                self.size_bytes += size
+                append((message, size))
+        return True
+
+    def trim(self) -> int:
+        """Drop the oldest messages that exceed the limit, and return their size in bytes."""
+        former_bytes = self.size_bytes
+        while self.size_bytes > self._limit_bytes and len(self._entries) > 1:
+            self.size_bytes -= self._entries[0][1]
+            self._dropped += 1
+            self._entries.popleft()
+        return former_bytes - self.size_bytes
+
+    def count_dropped_frames(self, frames: int) -> None:
+        """Count frames that were dropped unread, as messages like the newest one. The backlog must not be empty."""
+        newest, _ = self._entries[-1]
+        self._dropped += math.ceil(frames / len(newest)) if isinstance(newest, list) else frames
 
     def pop(self) -> list[bytes]:
         """Remove and return the oldest message.
@@ -81,18 +114,10 @@ class Backlog:
             self._dropped = 0
             raise BacklogOverflow(dropped, self._limit_bytes)
         entry, size = self._entries.popleft()
-        self._size_bytes -= size
+        self.size_bytes -= size
         if isinstance(entry, MessageTooLarge):
             raise entry
         return entry
-
-    def _append(self, entry: list[bytes] | MessageTooLarge, size: int) -> None:
-        self._entries.append((entry, size))
-        self._size_bytes += size
-        while self._size_bytes > self._limit_bytes and len(self._entries) > 1:
-            _, dropped_bytes = self._entries.popleft()
-            self._size_bytes -= dropped_bytes
-            self._dropped += 1
 
 
 THREAD_NAME: Final = "zmesh-patterns-drain"

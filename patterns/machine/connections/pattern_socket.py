@@ -24,6 +24,7 @@ from zmesh.patterns.machine.connections.linger import LingerWatch
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
 from zmesh.patterns.machine.connections.outages import OutageWarner
+from zmesh.patterns.machine.connections.read_ahead import ReadAhead
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.subscriber_queues import SubscriberQueues
@@ -98,6 +99,8 @@ class PatternSocket:
 
         # The backlog holds the messages that arrive between a blocking driver's calls.
         self._backlog: Backlog | None = None
+        # A proxy also fills its backlog during a call, to learn how far it is behind.
+        self.read_ahead: ReadAhead | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
         self._losses = machine.losses
@@ -182,13 +185,18 @@ class PatternSocket:
             self.receive = self._new_receiver(recent_senders)
         self._receive_from_socket = self.receive
         self.wants_next_message = True
+        limit_bytes = self.config.max_backlog_bytes
+        if limit_bytes is not None and limit_bytes < math.inf:
+            self._backlog = Backlog(limit_bytes)
         # A user who sets ``RCVHWM`` has chosen the queue's limit, so no backlog is added to it.
-        if self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
+        elif self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
         elif self._machine.applies_backpressure:
             self.receive = self._receive_unless_full
+        if limit_bytes is not None and self._backlog is not None:
+            self.read_ahead = ReadAhead(self.socket, self.receive, self._backlog, limit_bytes, self._losses)
 
     def _new_receiver(self, recent_senders: dict[bytes, int] | None) -> Callable[[int], list[bytes]]:
         """Return the fastest receive function that provides all that this socket needs."""
@@ -219,6 +227,7 @@ class PatternSocket:
             status.reset()
         self._close_monitor()
         self._backlog = None
+        self.read_ahead = None
         if self._send_buffer is not None and linger_ms is None:
             self._send_buffer.discard()
         if self._linger_watch is not None and linger_ms is None:
@@ -447,11 +456,18 @@ class PatternSocket:
         self._maintain_connections()
         if self._backlog is None:
             return False
-        has_messages = self._backlog.fill(self._receive_from_socket)
-        if not has_messages:
-            return False
-        self.receive = self._receive_from_backlog
-        return True
+        if self.read_ahead is not None and self.read_ahead.has_limit:
+            self.fill_backlog()
+        elif self._backlog.fill(self._receive_from_socket):
+            self.receive = self._receive_from_backlog
+        return bool(self._backlog)
+
+    def fill_backlog(self) -> None:
+        """Let a proxy read ahead. ``receive`` then continues with the backlog."""
+        if self.read_ahead is not None:
+            # This comes first, so that no message overtakes the backlog after an interruption.
+            self.receive = self._receive_from_backlog
+            self.read_ahead.read()
 
     def _receive_from_backlog(self, flags: int) -> list[bytes]:
         if self._backlog:
