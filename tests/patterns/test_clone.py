@@ -245,7 +245,7 @@ def _pair(is_primary: bool, holds_data: bool, now: float) -> ClonePairMachine:
     return ClonePairMachine(CloneServerMachine(), star, CloneClientMachine(1, ME, random=Random(1), is_standby=True))
 
 
-def _values_after_failover(messages: list[tuple[float, str, Update]]) -> dict[bytes, bytes]:
+def _after_failover(messages: list[tuple[float, str, Update]]) -> ClonePairMachine:
     passive = _pair(False, True, 0.0)
     passive.start(0.0)
     passive.receive(0.0, PEER_STATUS, encode_status(ServerStatus(BinaryStarState.ACTIVE, 10, 10, 0)))
@@ -254,7 +254,7 @@ def _values_after_failover(messages: list[tuple[float, str, Update]]) -> dict[by
     for now in (2.0, 3.0, 4.0):
         passive.handle_timeout(now)
     passive.receive(4.5, SNAPSHOTS, [b"C", b"ICANHAZ?", b""])
-    return passive.server.values
+    return passive
 
 
 WRITE = (0.1, CHANGES, Update(b"k", 0, ID, b"", b"mine"))
@@ -279,14 +279,18 @@ RELOADED = [
     ],
 )
 def test_a_server_that_takes_over_applies_only_unpublished_writes(messages, value):
-    assert _values_after_failover(messages) == {b"k": value}
+    assert _after_failover(messages).server.values == {b"k": value}
 
 
 @pytest.mark.parametrize(("size_bytes", "kept"), [(1, 10_000), (BACKLOG_BYTES // 4, 3)])
 def test_a_passive_server_drops_the_oldest_writes_beyond_its_limits(size_bytes, kept):
     keys = [b"%016d" % number for number in range(kept + 1)]
     writes = [(0.1, CHANGES, Update(key, 0, key, b"", bytes(size_bytes))) for key in keys]
-    assert list(_values_after_failover(writes)) == keys[1:]
+    taken_over = _after_failover(writes)
+    assert list(taken_over.server.values) == keys[1:]
+    assert taken_over.losses.total == 1
+    # If the active server is heard again, it has got the dropped write itself.
+    assert _after_failover([*writes, (0.2, "updates 0", Update(b"HUGZ"))]).losses.total == 0
 
 
 def _exchange_statuses(one: ClonePairMachine, other: ClonePairMachine, now: float) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from random import Random
 
 import pytest
@@ -27,9 +27,10 @@ from zmesh.patterns.clone.messages import (
     update_socket,
 )
 from zmesh.patterns.clone.server_machine import CloneServerMachine
-from zmesh.patterns.machine.blocking import CATCH_UP_S
+from zmesh.patterns.machine.blocking import CATCH_UP_S, BlockingDriver
 from zmesh.patterns.machine.connections import traffic
-from zmesh.patterns.machine.protocol import Progress, ReopenSocket
+from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress, ReopenSocket, SendMessage
+from zmesh.patterns.machine.sockets import SocketConfig
 
 MIB = 2**20
 PATIENCE_S = PATIENCE_MS / 1000
@@ -328,16 +329,35 @@ async def test_a_high_water_mark_of_the_user_replaces_the_limit_in_bytes() -> No
         link.repair()
 
 
-@pytest.mark.slow
-@on_event_loop
-async def test_an_encrypted_client_that_keeps_up_is_never_disconnected() -> None:
+class StrictPublisher(PatternMachine[None]):
+    """Counts subscriptions, and lets a subscriber be 1 MiB behind."""
+
+    subscriptions = 0
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list:
+        self.subscriptions += 1
+        return []
+
+    def max_behind_bytes(self) -> float:
+        return MIB
+
+
+@pytest.mark.parametrize("is_encrypted", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_subscriber_that_keeps_up_is_never_disconnected_whatever_its_topics(is_encrypted: bool) -> None:
     public, secret = zmq.curve_keypair()
+    options = {zmq.CURVE_SERVER: 1, zmq.CURVE_SECRETKEY: secret} if is_encrypted else {}
     keys = {zmq.CURVE_SERVERKEY: public, zmq.CURVE_PUBLICKEY: public, zmq.CURVE_SECRETKEY: secret}
-    endpoint = free_endpoint_of_four()
-    async with (
-        AsyncCloneServer(endpoint, options={zmq.CURVE_SERVER: 1, zmq.CURVE_SECRETKEY: secret}) as server,
-        AsyncCloneClient(endpoint, pulse=PATIENT, timeout_s=PATIENCE_S, options=keys) as writer,
-    ):
-        for _ in range(60):
-            await writer.set(b"picture", bytes(2 * MIB))
-        assert server.dropped() == 0
+    machine = StrictPublisher()
+    config = SocketConfig(zmq.XPUB, bind="tcp://127.0.0.1:*", options=options, limits_subscriber_queues=True)
+    with closing(BlockingDriver(machine, {"out": config})) as driver, raw_socket(zmq.SUB) as subscriber:
+        for option, key in keys.items() if is_encrypted else ():
+            subscriber.set(option, key)
+        subscriber.connect(driver.endpoint("out"))
+        for count, topic in enumerate((b"pic", b"pi", b"pict", b"other"), 1):
+            subscriber.subscribe(topic)
+            assert driver.wait_until(lambda count=count: machine.subscriptions == count, time.monotonic() + PATIENCE_S)
+        for topic in [b"pi", b"picture", b"p"] * 16:
+            driver.act(lambda _, topic=topic: [SendMessage("out", [topic, bytes(MIB // 4)])])
+            if topic != b"p":
+                assert subscriber.recv_multipart()[0] == topic
+        assert machine.losses.total == 0
