@@ -673,3 +673,21 @@ def test_a_worker_that_exceeds_work_s_is_reported(caplog) -> None:
         world.run_for(33.0)
         office.machine.losses.flush()
     assert "no worker of b'slow' replied within work_s=30" in caplog.text
+
+
+@pytest.mark.computes
+def test_a_request_may_wait_in_the_brokers_queue_for_longer_than_work_s() -> None:
+    broker = MajordomoBrokerMachine(limits=Limits(waiting_s=1000.0))
+    with office_with([(b"slow", 25.0)], broker) as (world, office, runs):
+        ids = office.submit(b"slow", 4)
+        world.run_for(103.0)
+        assert sorted(runs) == sorted(office.disk.answers) == ids
+
+
+@pytest.mark.computes
+def test_replies_to_later_requests_do_not_hide_a_hung_worker() -> None:
+    broker = StandardBroker(limits=Limits(work_s=200.0))
+    with office_with([(b"slow", 100.0), (b"slow", 2.0)], broker) as (world, office, _):
+        office.submit(b"slow", 100)
+        world.run_for(40.0)
+        assert office.machine.losses.total == 1
