@@ -82,7 +82,7 @@ class Robot:
         return sum(at > due_at for _, at in self.calls[: self.payloads.index("stop")])
 
     async def until_called(self, count):
-        await self.mesh.until(lambda: len(self.calls) == count, 100.0)
+        await self.mesh.until(lambda: len(self.calls) == count, 200.0)
 
     @property
     def ages_s(self):
@@ -256,6 +256,19 @@ async def test_a_small_blocking_mailbox_does_not_slow_a_control_loop(mesh, style
 
     assert await robot.desk.call(control) == 0.0
     await robot.until_called(40)
+
+
+@pytest.mark.parametrize(("call_s", "size", "count"), [(0.3, 50_000, 300), (3.0, 1_000_000, 160)])
+@directed
+async def test_a_blocking_subscriber_misses_no_event_beside_a_quick_one(mesh, call_s, size, count):
+    robot = Robot(mesh, call_s)
+    robot.work = lambda message: (robot.calls.append(None), robot.node.host.process.block(call_s))
+    await robot.start()
+    viewer = await mesh.node("viewer")
+    await viewer.call((await viewer.agent(9, handler=lambda message: None)).join_group, "arms")
+    await asyncio.sleep(2.0)
+    await robot.send(*[" " * size] * count, kind="group")
+    await robot.until_called(count)
 
 
 # -- stops -------------------------------------------------------------------------------------------------------------

@@ -205,6 +205,11 @@ class Mailbox:
         return bool(self.backlog) and not self._is_saturated
 
     @property
+    def is_waiting_for_turn(self) -> bool:
+        """Whether messages wait only because a call has blocked the event loop."""
+        return self.turns.is_held and self.is_about_to_start
+
+    @property
     def is_paused(self) -> bool:
         return self._concurrency <= 0
 

@@ -104,11 +104,9 @@ class Mailboxes(dict[int, Mailbox]):
         Had the handler not taken turns, it would have handled them before the caller could run.
         """
         arrived = {mailbox: mailbox.delivered for mailbox in mailboxes if mailbox.turns.is_held}
-
-        def is_waiting(mailbox: Mailbox) -> bool:
-            return mailbox.turns.is_held and mailbox.is_about_to_start and not _has_started(mailbox, arrived[mailbox])
-
-        await _wait_until(lambda: not any(map(is_waiting, arrived)))
+        await _wait_until(
+            lambda: all(not each.is_waiting_for_turn or _has_started(each, count) for each, count in arrived.items())
+        )
 
     async def pause_once_blocked(self, limit_s: float) -> None:
         """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break."""
