@@ -40,9 +40,10 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
     StateTable,
+    Unread,
 )
 from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, setting
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 1.0
 # By default, a client makes this many attempts, so that it keeps retrying for longer than a failover takes.
@@ -116,6 +117,7 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
             bind=[clients],
             puts_names_in_routing_ids=True,
             reports_departures=skip_disconnected,
+            queue_option=SNDHWM_OPTION,
             options=options,
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
@@ -450,6 +452,11 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return self.queue.answer(request, body)
         self._work.hold_or_drop_reply(request, body)
         return effects
+
+    def count_unfinished(self, unread: Unread) -> int:
+        if self.state is not BinaryStarState.ACTIVE:
+            return self.queue.unanswered
+        return self.queue.unanswered + sum(1 for socket, _ in unread if socket == CLIENTS)
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
         """Drop the request, which the client will retry."""

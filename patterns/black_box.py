@@ -16,7 +16,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
-from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage, Unread
 from zmesh.patterns.machine.settings import backlog_limit_of, endpoints_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
@@ -123,3 +123,6 @@ class BlackBoxMachine(PatternMachine[None]):
         self.dropped[socket] += 1
         self.losses.add(NOT_QUEUED, worker=socket)
         return []
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return sum(1 for _ in unread)

@@ -14,7 +14,7 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
-from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage, Unread
 from zmesh.patterns.machine.settings import backlog_limit_of
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
@@ -93,3 +93,6 @@ class EspressoMachine(PatternMachine[None]):
             self.refused += 1
             return []
         return [SendMessage(PUBLISHERS, frames), SendMessage(TAP, frames)]
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return sum(1 for socket, _ in unread if socket == PUBLISHERS)

@@ -42,9 +42,10 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
     StateTable,
+    Unread,
 )
 from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, endpoints_of, setting
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
@@ -169,6 +170,7 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
             bind=[endpoint],
             puts_names_in_routing_ids=True,
             reports_departures=skip_disconnected,
+            queue_option=SNDHWM_OPTION,
             options=options,
             # Clients that follow the specification address the server by this routing id.
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},
@@ -652,3 +654,7 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
         if not is_pong:
             self.queue.reply_unsent(frames[0])
         return []
+
+    def count_unfinished(self, unread: Unread) -> int:
+        # A ping has only two frames.
+        return self.queue.unanswered + sum(1 for _, frames in unread if len(frames) > 2)

@@ -20,7 +20,7 @@ from zmesh.patterns.gap_detection.messages import HEARTBEAT, PRIVATE, SUBSCRIBER
 from zmesh.patterns.gap_detection.publisher_machine import HEARTBEAT_S, KEPT_BYTES, NumberedPublisherMachine
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Listener
-from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, Unread
 from zmesh.patterns.machine.settings import backlog_limit_of, check_counts
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
@@ -117,3 +117,6 @@ class LastValueMachine(PatternMachine[Any]):
 
     def next_deadline(self) -> float:
         return self._publisher.next_deadline()
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return sum(1 for socket, _ in unread if socket == SOURCES)

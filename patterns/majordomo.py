@@ -39,9 +39,18 @@ from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Blocking
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
 from zmesh.patterns.machine.overload import OverloadOptions
-from zmesh.patterns.machine.protocol import NO_CALL_ID, DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import (
+    NO_CALL_ID,
+    DeliverItem,
+    Effect,
+    Frames,
+    Progress,
+    ReportError,
+    SendMessage,
+    Unread,
+)
 from zmesh.patterns.machine.settings import Pulse, text_of
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
     MAX_UNSENT_PARTS_BYTES,
     WORKERS,
@@ -97,6 +106,7 @@ class _MajordomoBroker(QueueHandle):
             routing_id_prefix=ACCEPTS_LEAVE,
             reports_departures=skip_disconnected,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
+            queue_option=SNDHWM_OPTION,
         )
         self._machine = MajordomoBrokerMachine(pulse, limits, OverloadOptions(fair_queuing, skip_disconnected))
         # Clients and workers share one socket. The reused state machines know it by the name ``WORKERS``.
@@ -441,6 +451,12 @@ class _VersionQueueMachine(WorkerQueueMachine):
             return [self._answer(routing_id, WorkerCommand.REPLY, service, [self._management_status(service, body)])]
         return self.add_request(now, service, [routing_id], body)
 
+    def is_for_workers(self, frames: Frames) -> bool:
+        """Whether a message, without its routing id, is a request that the broker does not answer itself."""
+        size = len(self._request_header)
+        is_request = len(frames) >= size + 2 and list(frames[:size]) == self._request_header
+        return is_request and self.accepts_service(frames[size])
+
     def accepts_service(self, name: bytes) -> bool:
         return not name.startswith(MANAGEMENT)
 
@@ -506,6 +522,11 @@ class MajordomoBrokerMachine(QueueMachine):
             self._refused += 1
             return [*reject(WORKERS, frames, "MajordomoBroker", ClientProtocol.MAJORDOMO)]
         return receive(now, frames[0], frames[1:])
+
+    def count_unfinished(self, unread: Unread) -> int:
+        queues = self._versions.values()
+        unread_requests = sum(1 for _, frames in unread if any(queue.is_for_workers(frames[1:]) for queue in queues))
+        return unread_requests + sum(queue.count_unanswered() for queue in queues)
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
         """Tell the driver which peers to watch for large messages in transit, which it reports to ``progress``."""

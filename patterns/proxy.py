@@ -21,7 +21,7 @@ from zmesh.patterns.machine.connections.read_ahead import BEHIND, TOO_FAR_BEHIND
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, RequestQueue
-from zmesh.patterns.machine.protocol import BACKLOG_BYTES, Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, Effect, Frames, PatternMachine, SendMessage, Unread
 from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
@@ -109,6 +109,9 @@ class PublicationProxyMachine(PatternMachine[None]):
         if frames and frames[0][:1] in (b"\0", b"\1"):  # The byte 0 unsubscribes, and 1 subscribes.
             self.subscriptions += 1
         return [SendMessage(PUBLISHERS, frames)]
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return sum(1 for socket, _ in unread if socket == PUBLISHERS)
 
 
 # -- requests ----------------------------------------------------------------------------------------------------------
@@ -285,6 +288,9 @@ class RequestProxyMachine(PatternMachine[None]):
 
     def next_deadline(self) -> float | None:
         return self._try_at
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return len(self._waiting) + sum(1 for _ in unread)
 
     def _enqueue(self, request: _WaitingRequest) -> None:
         """Queue a request behind others. If it does not fit, drop it, or with ``fair_queuing`` perhaps others."""

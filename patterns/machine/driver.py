@@ -8,7 +8,7 @@ import re
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec
 
@@ -44,6 +44,8 @@ UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000
 # ``receive_all`` stops after this long, which is enough to read a full backlog of small messages.
 MAX_RECEIVE_ALL_S: Final = 1.0
+# Closing counts unread messages for at most this long, because their senders may never stop.
+MAX_COUNTING_S: Final = 0.25
 # A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
 RECENT_S: Final = 60.0
 # This is the interval between checks for connection faults and for large messages that are still in transit.
@@ -55,6 +57,10 @@ CLOSED: Final = "this client or server was closed while the call was in progress
 OVERFLOWED: Final = (
     "%(owner)s dropped the oldest %(count)d message(s) on %(endpoint)s, because more than %(limit_mib)d MiB arrived "
     "between two calls: call it more often, or %(advice)s"
+)
+UNFINISHED: Final = (
+    "%(owner)s dropped %(count)d message(s) that it had not answered or forwarded when it was closed: stop its senders "
+    "first, and let it run until it is idle"
 )
 OVERSIZED: Final = "%(messages_were)s dropped on %(endpoint)s: %(reason)s"
 
@@ -442,7 +448,22 @@ class Driver(ABC, Generic[Item]):
             self._unwatch(name, removed.socket)
         return removed
 
+    def _read_unread(self) -> Iterator[tuple[str, Frames]]:
+        """Remove and yield the sockets' waiting messages, for at most ``MAX_COUNTING_S``."""
+        until = self._now() + MAX_COUNTING_S
+        for name, source in list(self._sockets.items()):
+            while source.can_receive and self._now() < until:
+                try:
+                    yield name, source.receive(NOBLOCK)
+                except zmq.ZMQError:  # The socket is empty, or its context has been terminated.
+                    break
+                except MessageTooLarge as error:
+                    self._report_oversized(name, error)
+                except BacklogOverflow as overflow:
+                    self._report_overflow(name, overflow)
+
     def _close_sockets(self) -> None:
+        self.losses.add(UNFINISHED, self._machine.count_unfinished(self._read_unread()))
         for name in list(self._sockets):
             flush_and_close(self._remove_socket(name))
 

@@ -17,6 +17,9 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, SendMes
 CLIENTS: Final = "clients"
 
 TOO_MANY: Final = "%(owner)s dropped %(count)d request(s), because %(limit)d were unanswered: raise waiting="
+ABANDONED: Final = (
+    "%(owner)s dropped %(count)d request(s), because serve() ended before they were answered: stop its clients first"
+)
 
 
 class HandlerQueue(Generic[Request]):
@@ -78,6 +81,7 @@ class HandlerQueue(Generic[Request]):
             if self.take() is None:
                 return
         self.unanswered -= 1
+        self._losses.add(ABANDONED)
 
     def discard(self, count: int) -> None:
         """Forget admitted requests that the caller holds."""

@@ -18,6 +18,9 @@ from zmesh.patterns.machine.loss_reporter import LossReporter
 # A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
 Frames = Sequence[bytes]
 
+# The messages that the machine has not received yet, each with the name of its socket.
+Unread = Iterable[tuple[str, Frames]]
+
 # Call ids start at 1. Items that belong to no waiting call have ``NO_CALL_ID``, and the user gets them from the
 # driver's ``next`` method.
 NO_CALL_ID: Final = 0
@@ -198,6 +201,13 @@ class PatternMachine(Generic[Item]):
     def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:
         """Handle a delivered item that will never be finished, because its handler failed or was cancelled."""
         return ()
+
+    def count_unfinished(self, unread: Unread) -> int:
+        """Return how many requests or messages closing drops: those in the machine, and those among ``unread``.
+
+        By default, none count. A subscriber that closes wants no more messages, and a client's calls raise an error.
+        """
+        return 0
 
     def handle_timeout(self, now: float) -> Iterable[Effect[Item]]:
         """Handle expired deadlines. The driver first calls ``receive`` for the messages that arrived before ``now``."""

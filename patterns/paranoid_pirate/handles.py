@@ -17,7 +17,7 @@ from zmesh.patterns.machine.handlers import RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, NamedListener, PollableHandle
 from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.settings import Pulse
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate.messages import (
     ACCEPTS_LEAVE,
     CLIENTS,
@@ -88,6 +88,7 @@ class _ParanoidPirateQueue(QueueHandle):
                 has_workers=name == WORKERS,
                 routing_id_prefix=ACCEPTS_LEAVE if name == WORKERS else b"",
                 reports_departures=skip_disconnected and name == CLIENTS,
+                queue_option=SNDHWM_OPTION if name == CLIENTS else "",
             )
             for name, endpoint in ((CLIENTS, clients), (WORKERS, workers))
         }

@@ -19,6 +19,7 @@ from zmesh.patterns.machine.protocol import (
     Progress,
     SendMessage,
     StateTable,
+    Unread,
 )
 from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, setting
 from zmesh.patterns.paranoid_pirate.messages import (
@@ -235,6 +236,10 @@ class WorkerQueueMachine(QueueMachine):
         waiting = self._service(service).waiting
         self._waiting_count -= len(waiting)
         waiting.clear()
+
+    def count_unanswered(self) -> int:
+        """Count the requests that are waiting, or that a worker has."""
+        return self._waiting_count + sum(1 for worker in self._workers.values() if worker.request is not None)
 
     def has_workers(self, service: bytes) -> bool:
         return service in self._services and self._services[service].workers > 0
@@ -540,3 +545,6 @@ class ParanoidPirateMachine(WorkerQueueMachine):
         if socket == CLIENTS:
             self.reply_unsent(frames[0])
         return super().unsent(now, socket, frames)
+
+    def count_unfinished(self, unread: Unread) -> int:
+        return self.count_unanswered() + sum(1 for socket, _ in unread if socket == CLIENTS)

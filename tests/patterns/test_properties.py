@@ -83,6 +83,13 @@ async def every_class_is_in_the_table(pattern: Pattern, start: Start, log: pytes
     assert own <= stage.used
 
 
+@holds(HANDLER)
+async def an_ordinary_close_logs_nothing(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start() as stage:
+        assert await (await pattern.start(stage))(b"hello") == [b"hello"]
+    assert not log.messages
+
+
 def _is_role(cls: Any, module: ModuleType) -> bool:
     """Whether the module defines this class, and it is a client, a server or the like instead of data."""
     if cls is None or issubclass(cls, tuple | Struct | Exception) or is_dataclass(cls):

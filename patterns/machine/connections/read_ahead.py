@@ -22,6 +22,8 @@ from zmesh.patterns.machine.protocol import BACKLOG_BYTES, Frames
 
 # A proxy reads ahead after each *step*, in which it has forwarded this much without emptying its socket.
 STEP_BYTES: Final = 128 * 1024
+# With a limit, a step has at most this many messages, because large ones may follow a small one.
+MAX_LIMITED_STEP: Final = 32
 # Reading ahead takes about 1 us per message, which is half the time of forwarding a small one. So without a limit, a
 # burst of small messages has this long to end by itself, and each read is followed by a pause of many times its length.
 SMALL_MESSAGE_BYTES: Final = 256
@@ -65,10 +67,15 @@ class ReadAhead:
         # This is true from the start of a flood until the backlog is empty.
         self._is_flooded = False
 
-    def count_per_step(self, message: Frames) -> int:
-        """Return how many messages like this one make a step."""
-        self._message_bytes = held_bytes(message)
-        return STEP_BYTES // max(self._message_bytes, SMALL_MESSAGE_BYTES) + 1
+    def count_per_step(self, first: Frames) -> int:
+        """Return how many messages to receive in a step, including ``first``, which is empty if it was dropped."""
+        if first:
+            self._message_bytes = held_bytes(first)
+        further = STEP_BYTES // max(self._message_bytes, SMALL_MESSAGE_BYTES)
+        if self.has_limit:
+            further = min(further, MAX_LIMITED_STEP)
+        # Each step forwards something, even if every read drops messages.
+        return 1 + further if first else 2 + further
 
     def read(self) -> None:
         """Move waiting messages from ZeroMQ to the backlog. Then warn, or drop, if there are too many."""
