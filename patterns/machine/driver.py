@@ -44,7 +44,7 @@ UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000
 # ``receive_all`` stops after this long, which is enough to read a full backlog of small messages.
 MAX_RECEIVE_ALL_S: Final = 1.0
-# Closing counts unread messages for at most this long, because their senders may never stop.
+# Beyond one batch, closing counts unread messages for at most this long, because their senders may never stop.
 MAX_COUNTING_S: Final = 0.25
 # A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
 RECENT_S: Final = 60.0
@@ -449,10 +449,12 @@ class Driver(ABC, Generic[Item]):
         return removed
 
     def _read_unread(self) -> Iterator[tuple[str, Frames]]:
-        """Remove and yield the sockets' waiting messages, for at most ``MAX_COUNTING_S``."""
+        """Remove and yield the sockets' waiting messages."""
         until = self._now() + MAX_COUNTING_S
         for name, source in list(self._sockets.items()):
-            while source.can_receive and self._now() < until:
+            count = 0
+            while source.can_receive and (count < MESSAGES_PER_BATCH or self._now() < until):
+                count += 1
                 try:
                     yield name, source.receive(NOBLOCK)
                 except zmq.ZMQError:  # The socket is empty, or its context has been terminated.

@@ -1,7 +1,7 @@
 """Every limit and every ``close`` that drops messages counts them, and logs a warning that says what to do.
 
-Each row of ``LOSSES`` causes one kind of loss on inproc sockets, where a message arrives at once. An object handles
-messages only during ``Scene.run_until``, so each count is exact.
+Each row of ``LOSSES`` causes one kind of loss, and returns its count. On inproc sockets, a message arrives at once.
+An object handles messages only during ``Scene.run_until``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import zmq
 
 import zmesh.patterns
 from tests.patterns.peers import on_event_loop, raw_socket
-from tests.patterns.table import ANYWHERE, PATIENCE_S, echo
+from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, echo
 from tests.support.real_meshes import until
 from zmesh.patterns import ConfigurationError, Limits
 from zmesh.patterns.machine.connections.backlog import held_bytes
@@ -32,6 +32,8 @@ REQUEST = [b"", b"request"]
 MAJORDOMO_REQUEST = [b"", b"MDPC01", b"echo", b"request"]
 NEWS = [b"topic", b"news"]
 SHORT_QUEUE = {zmq.SNDHWM: 1}
+# ZeroMQ does not tell how many messages a subscriber misses.
+UNKNOWN = None
 
 
 class Scene:
@@ -212,7 +214,7 @@ async def slow_subscriber_of_a_proxy(scene, name):
     # The other subscribers still get every message.
     send(sender, [b"topic", b"last"])
     await scene.run_until(lambda: b"last" in received(fast))
-    return 1
+    return UNKNOWN
 
 
 async def slow_subscriber(scene, name):
@@ -223,7 +225,7 @@ async def slow_subscriber(scene, name):
     for number in range(5):
         scene.subject.publish(b"topic", b"%d" % number)
     assert received(fast)[-5:] == [b"0", b"1", b"2", b"3", b"4"]
-    return 1
+    return UNKNOWN
 
 
 async def too_many_topics(scene, name):
@@ -293,7 +295,7 @@ async def test_every_loss_is_counted_and_logged(is_async, cause, name, advice, c
     async with scene_of(is_async) as scene:
         count = await cause(scene, name)
         await scene.close()
-    assert scene.dropped() == count
+    assert scene.dropped() > 0 if count is UNKNOWN else scene.dropped() == count
     assert advice in caplog.text
 
 
@@ -341,7 +343,7 @@ async def test_closing_reports_a_reply_that_was_not_sent_in_time(is_async, name,
             envelope = []
         else:
             peer = scene.socket(zmq.ROUTER, endpoint, binds=True, capacity=1)
-            await scene.open(name, peer.last_endpoint.decode(), options=options)
+            await scene.open(name, peer.last_endpoint.decode(), options=options, pulse=CALM)
             envelope = [peer.recv_multipart()[0], b"client"]
 
         def export(frames):
