@@ -151,6 +151,38 @@ async def test_urgent_messages_for_one_blocking_agent_do_not_starve_another(mesh
     assert robot.payloads.index("move 2") < 30
 
 
+@directed
+async def test_a_sender_that_never_pauses_does_not_starve_a_blocking_handler(mesh):
+    robot = await Robot(mesh, 0.006).start(is_local=True, mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+
+    async def flood():
+        for _ in range(500):
+            await robot.sender.send(ARM, b"move")
+            robot.node.host.process.block(0.0005)
+            await asyncio.sleep(0)
+
+    await robot.desk.call(flood)
+    assert 20 < len(robot.calls) < 100
+
+
+@directed
+async def test_calls_that_only_wait_start_together_again_after_calls_that_blocked(mesh):
+    robot = Robot(mesh)
+
+    async def run(message):
+        await asyncio.sleep(0)
+        robot.work(message)
+        if message.payload == b"wait":
+            await asyncio.sleep(10.0)
+
+    robot.run = run
+    await robot.start("awaits and computes")
+    robot.send(*moves(2))
+    robot.send(*["wait"] * 100, after_s=1.0)
+    await asyncio.sleep(2.0)
+    assert len(robot.calls) == 102
+
+
 # -- TTLs and deadlines ------------------------------------------------------------------------------------------------
 
 
