@@ -35,6 +35,7 @@ from zmesh.patterns.lazy_pirate import (
 from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ErrorReply
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
@@ -411,6 +412,7 @@ class MajordomoCodec(WorkerCodec):
 MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this prefix (8/MMI).
 
 CLIENT_TOO_SLOW: Final = parts_lost("the broker could not send them in time: stream more slowly, or use Transfer")
+BROKER_NOT_CALLED: Final = parts_lost("too many arrived between two calls of the broker's `run`: call it more often")
 TOO_LARGE_FOR_BROKER: Final = parts_lost("they exceeded the broker's max_frame_bytes")
 # This extension tells a client for how many milliseconds a worker has had its request. Titanic uses it.
 WORK_TIME: Final = b"mmi.zmesh.work-time"
@@ -475,9 +477,17 @@ class _VersionQueueMachine(WorkerQueueMachine):
         return []
 
     def dropped_oversized(self, socket: str, sender: bytes) -> None:
-        worker = self._workers.get(sender)
+        self._fail_reply_of(sender, TOO_LARGE_FOR_BROKER)
+
+    def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
+        message = self._codec.decode(frames[1:])
+        if message is not None and message.command is WorkerCommand.PARTIAL:
+            self._fail_reply_of(frames[0], BROKER_NOT_CALLED)
+
+    def _fail_reply_of(self, routing_id: bytes, failure: ErrorReply) -> None:
+        worker = self._workers.get(routing_id)
         if worker is not None and worker.request is not None:
-            worker.request.failure = TOO_LARGE_FOR_BROKER
+            worker.request.failure = failure
 
     def _answer(self, routing_id: bytes, command: WorkerCommand, service: bytes, body: Frames) -> Effect[None]:
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
@@ -541,6 +551,9 @@ class MajordomoBrokerMachine(QueueMachine):
 
     def dropped_oversized(self, socket: str, sender: bytes) -> None:
         self._versions[2].dropped_oversized(socket, sender)
+
+    def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
+        self._versions[2].dropped_from_backlog(socket, frames)
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         for queue in self._versions.values():

@@ -184,6 +184,9 @@ class PatternMachine(Generic[Item]):
         """
         return ()
 
+    def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
+        """Record which message a socket with ``has_workers`` has dropped because of ``backlog_bytes``."""
+
     def dropped_oversized(self, socket: str, sender: bytes) -> None:
         """Record that an incoming message had too large a frame. ``sender`` is a metered peer's id, or else empty."""
 

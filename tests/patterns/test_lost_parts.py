@@ -9,9 +9,16 @@ import pytest
 import zmq
 
 from tests.patterns.peers import on_event_loop, raw_socket
+from tests.patterns.test_backlogs import flood
 from tests.support.real_meshes import until
 from zmesh.base.process.tasks import cancel_and_wait
-from zmesh.patterns import AsyncMajordomoBroker, AsyncMajordomoClient, AsyncMajordomoWorker, HandlerFailed
+from zmesh.patterns import (
+    AsyncMajordomoBroker,
+    AsyncMajordomoClient,
+    AsyncMajordomoWorker,
+    HandlerFailed,
+    MajordomoBroker,
+)
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.protocol import DeliverItem, ReportError
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
@@ -148,6 +155,28 @@ async def test_a_real_client_asks_for_the_number_of_parts_and_checks_it():
             broker.send_multipart([address, b"MDPC02", b"\x03", b"s", b"\xffzmesh-parts\xff1", b"end"])
             with pytest.raises(HandlerFailed, match="PartsLost"):
                 await asking
+
+
+@pytest.mark.parametrize("first_part_bytes", [10, 17 * 2**20], ids=["small", "oversized"])
+def test_a_part_that_a_blocking_broker_drops_between_two_calls_fails_the_reply(first_part_bytes):
+    with (
+        zmq.Context() as context,
+        MajordomoBroker("inproc://broker", context=context) as broker,
+        raw_socket(zmq.DEALER, connect="inproc://broker", context=context) as worker,
+        raw_socket(zmq.DEALER, context=context) as client,
+    ):
+        client.set(zmq.ROUTING_ID, RELEASED)
+        client.connect("inproc://broker")
+        worker.send_multipart([b"MDPW02", b"\x01", b"s"])
+        client.send_multipart([b"MDPC02", b"\x01", b"s", b"x"])
+        while not worker.poll(0):
+            broker.run(0)
+        worker.send_multipart([b"MDPW02", b"\x03", RELEASED, b"", bytes(first_part_bytes)])
+        flood(worker, [b"MDPC02", b"\x01", b"other"], megabytes=40)
+        worker.send_multipart([b"MDPW02", b"\x04", RELEASED, b"", b"end"])
+        while not client.poll(0):
+            broker.run(0)
+        assert b"PartsLost" in client.recv_multipart()
 
 
 def test_a_transfer_that_has_lost_a_chunk_resumes_instead_of_ending():

@@ -50,8 +50,11 @@ class BacklogOverflow(Exception):
 class Backlog:
     """A size-limited buffer of received messages. On overflow, it drops the oldest messages, but never the newest."""
 
-    def __init__(self, limit_bytes: float) -> None:
+    def __init__(
+        self, limit_bytes: float, on_drop: Callable[[list[bytes] | MessageTooLarge], None] | None = None
+    ) -> None:
         self._limit_bytes = limit_bytes
+        self._on_drop = on_drop
         self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # (message, size in bytes)
         self.size_bytes = 0
         self._dropped = 0
@@ -94,6 +97,8 @@ class Backlog:
         """Drop the oldest messages that exceed the limit, and return their size in bytes."""
         former_bytes = self.size_bytes
         while self.size_bytes > self._limit_bytes and len(self._entries) > 1:
+            if self._on_drop is not None:
+                self._on_drop(self._entries[0][0])
             self.size_bytes -= self._entries[0][1]
             self._dropped += 1
             self._entries.popleft()

@@ -18,6 +18,7 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.system import reports_unanswered_probes
+from zmesh.errors import MessageTooLarge
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.departures import DepartureTracker
 from zmesh.patterns.machine.connections.linger import LingerWatch
@@ -33,6 +34,7 @@ from zmesh.patterns.machine.frames import (
     EVENTS,
     MAX_FRAME_BYTES,
     POLLIN,
+    OversizedMessage,
     receiver_of,
     router_receiver_of,
     sender_of,
@@ -192,7 +194,8 @@ class PatternSocket:
         elif self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
-            self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
+            on_drop = self._note_dropped if self.config.has_workers else None
+            self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes, on_drop)
         elif self._machine.applies_backpressure:
             self.receive = self._receive_unless_full
         if limit_bytes is not None and self._backlog is not None:
@@ -468,6 +471,13 @@ class PatternSocket:
             # This comes first, so that no message overtakes the backlog after an interruption.
             self.receive = self._receive_from_backlog
             self.read_ahead.read()
+
+    def _note_dropped(self, entry: list[bytes] | MessageTooLarge) -> None:
+        """Tell the machine what the backlog drops. That is its oldest entry, so the machine has got all before it."""
+        if isinstance(entry, list):
+            self._machine.dropped_from_backlog(self.name, entry)
+        elif isinstance(entry, OversizedMessage):
+            self._machine.dropped_oversized(self.name, entry.sender)
 
     def _receive_from_backlog(self, flags: int) -> list[bytes]:
         if self._backlog:
