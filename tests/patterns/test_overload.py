@@ -11,14 +11,19 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 import zmq
 
-from tests.patterns.peers import PATIENCE_MS, free_endpoint, on_event_loop, raw_socket
+from tests.patterns.peers import PATIENCE_MS, endpoint_of, free_endpoint, on_event_loop, raw_socket
+from tests.patterns.test_binary_star import server as binary_star
+from tests.patterns.test_binary_star import talk
 from tests.support.real_meshes import until
 from zmesh import patterns
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import ConfigurationError
 from zmesh.patterns import Limits, Pulse
+from zmesh.patterns.binary_star import BinaryStarMachine
 from zmesh.patterns.freelance import FreelanceServerMachine
+from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.overload import OverloadOptions
+from zmesh.patterns.machine.sockets import SocketConfig
 from zmesh.patterns.majordomo import MajordomoBrokerMachine
 from zmesh.patterns.paranoid_pirate import CLIENTS, WORKERS, ParanoidPirateCodec, ParanoidPirateMachine, WorkerCommand
 from zmesh.patterns.proxy import SERVERS, RequestProxyMachine
@@ -214,6 +219,55 @@ def test_a_patient_client_is_served_although_every_other_reply_is_too_late():
     pytest.fail("the oldest request starves")
 
 
+def test_missed_replies_without_a_queue_change_no_order_and_do_not_name_the_option_again(caplog):
+    pool = Pool(SKIP)
+    pool.work()
+    for _ in range(10):
+        pool.request("a1")
+        pool.disconnect(b"a")
+        pool.work()
+    pool.request("b1 c1 d1")
+    assert pool.order() == "b1 c1 d1"
+    assert logged(pool.queue, caplog) == ""
+
+
+def active_star() -> BinaryStarMachine:
+    primary = binary_star()
+    backup = binary_star(is_primary=False)
+    for _ in range(2):
+        talk(0.0, primary, backup)
+    return primary
+
+
+@pytest.mark.parametrize("machine", [lambda: FreelanceServerMachine(10), active_star])
+@pytest.mark.parametrize(("clients", "count"), [("a" * 10, 10), ("ab" * 10, 0)])
+def test_a_server_without_workers_counts_missed_replies_in_the_same_way(machine, clients, count):
+    server = machine()
+    for client in clients:
+        (delivered,) = server.receive(0.0, CLIENTS, [client.encode(), b"", b"x"])
+        (reply,) = server.reply(0.0, delivered.item, [b"y"])
+        if client == "a":
+            server.unroutable(0.0, CLIENTS, b"a")
+            server.unsent(0.0, CLIENTS, reply.frames)
+    assert server.losses.total == count
+
+
+def test_a_missed_pong_is_no_missed_reply():
+    server = FreelanceServerMachine(10)
+    for _ in range(10):
+        server.unroutable(0.0, CLIENTS, b"C")
+        server.unsent(0.0, CLIENTS, [b"C", b"PONG"])
+    assert server.losses.total == 0
+
+
+def test_a_binary_star_server_reports_the_requests_that_it_gives_up(caplog):
+    server = active_star()
+    (delivered,) = server.receive(0.0, CLIENTS, [b"C", b"", b"x"])
+    server.hold_or_drop(delivered.item)
+    assert "dropped 1 request(s)" in logged(server, caplog)
+    assert "silence_s=" in caplog.text
+
+
 def test_a_proxy_queues_fairly_and_skips():
     proxy = RequestProxyMachine(waiting=4, overload=BOTH)
     (refused,) = proxy.receive(0.0, CLIENTS, [b"a", b"", b"a1"])
@@ -375,6 +429,52 @@ async def test_a_burst_beyond_the_limit_is_counted_and_names_the_option(caplog):
             for _ in range(5):
                 client.send_multipart([b"", b"x"])
             await until(lambda: server.dropped() == 2 and "raise waiting=" in caplog.text, "the loss is reported")
+
+
+@on_event_loop
+async def test_a_handler_that_never_awaits_delays_neither_other_clients_nor_the_event_loop():
+    handled = []
+    loop_has_run = asyncio.Event()
+
+    def handle(frames):
+        handled.append(frames[0])
+        if len(handled) == 2:
+            single.send_multipart([b"", b"single"])
+            asyncio.get_running_loop().call_soon(loop_has_run.set)
+        if not loop_has_run.is_set() and len(handled) < 50_000:
+            batch.send_multipart([b"", b"batch"])
+        return frames
+
+    with zmq.Context() as context, ExitStack() as stack:
+        async with patterns.AsyncFreelanceServer("inproc://server", fair_queuing=True, context=context) as server:
+            batch, single = (
+                stack.enter_context(raw_socket(zmq.DEALER, connect="inproc://server", context=context))
+                for _ in range(2)
+            )
+            for _ in range(50):
+                batch.send_multipart([b"", b"batch"])
+            serving = asyncio.create_task(server.serve(handle))
+            await until(lambda: b"single" in handled, "the single request is handled")
+            await cancel_and_wait([serving])
+    assert handled.index(b"single") <= 3
+    assert len(handled) < 50_000
+
+
+@on_event_loop
+async def test_a_departure_is_not_reported_before_the_requests_in_the_backlog():
+    machine = FreelanceServerMachine(10, SKIP)
+    socket = PatternSocket(CLIENTS, SocketConfig(zmq.ROUTER, bind=ANY_PORT, reports_departures=True), machine, "test")
+    with zmq.Context() as context, ExitStack() as stack:
+        socket.open(context)
+        stack.callback(socket.close, 0)
+        with raw_socket(zmq.DEALER, connect=endpoint_of(socket.socket)) as client:
+            client.send_multipart([b"", b"x"])
+            await until(socket.drain, "the request is in the backlog")
+        await until(lambda: socket.drain() and socket._departures._departed, "the connection has closed")
+        socket.report_departures()
+        machine.receive(0.0, CLIENTS, socket.receive(zmq.NOBLOCK))
+        socket.report_departures()
+    assert machine.queue.take() is None
 
 
 def test_a_lost_placeholder_delays_no_request_and_skipping_leaves_none_behind():

@@ -102,9 +102,21 @@ def test_only_a_queue_that_announces_the_command_gets_leave(queue_id):
         queue.bind(ANY_PORT)
         with patterns.MajordomoWorker(endpoint_of(queue), "s", pulse=Pulse(300.0, 600.0)) as worker:
             queue.send_multipart([queue.recv_multipart()[0], b"", b"MDPW01", b"\x02", b"client", b"", b"x"])
-            worker.serve(lambda frames: worker.stop() or frames)
+            for _ in range(2):
+                worker.serve(lambda frames: worker.stop() or frames)
         commands = list(iter(lambda: queue.recv_multipart()[3], b"\x05"))
     assert commands == ([b"\x03", b"\x80"] if queue_id.startswith(b"zmesh") else [b"\x03"])
+
+
+def test_a_blocking_worker_that_is_closed_during_its_handler_does_not_send_leave():
+    with raw_socket(zmq.ROUTER) as queue:
+        queue.set(zmq.ROUTING_ID, b"zmesh-queue1:x")
+        queue.bind(ANY_PORT)
+        with patterns.MajordomoWorker(endpoint_of(queue), "s", pulse=Pulse(300.0, 600.0)) as worker:
+            queue.send_multipart([queue.recv_multipart()[0], b"", b"MDPW01", b"\x02", b"client", b"", b"x"])
+            with pytest.raises(patterns.UsageError, match="closed"):
+                worker.serve(lambda frames: worker.close() or frames)
+        assert queue.recv_multipart()[3] == b"\x05"
 
 
 @pytest.mark.parametrize(
