@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Final, Generic
 
@@ -109,7 +110,7 @@ async def next_in_turn(driver: AsyncDriver[Request], queue: HandlerQueue[Request
     """Replace ``driver.next()`` for a queue that chooses its requests."""
     while True:
         # In an overload, ``next`` never has to wait, and a handler that does not either would starve the event loop.
-        await driver.give_way()
+        await asyncio.sleep(0)
         await driver.next()
         request = _take_in_turn(driver, queue)
         if request is not None:

@@ -441,7 +441,7 @@ async def test_a_handler_that_never_awaits_delays_neither_other_clients_nor_the_
         if len(handled) == 2:
             single.send_multipart([b"", b"single"])
             asyncio.get_running_loop().call_soon(loop_has_run.set)
-        if not loop_has_run.is_set() and len(handled) < 50_000:
+        if not loop_has_run.is_set() and len(handled) < 5000:
             batch.send_multipart([b"", b"batch"])
         return frames
 
@@ -457,7 +457,7 @@ async def test_a_handler_that_never_awaits_delays_neither_other_clients_nor_the_
             await until(lambda: b"single" in handled, "the single request is handled")
             await cancel_and_wait([serving])
     assert handled.index(b"single") <= 3
-    assert len(handled) < 50_000
+    assert len(handled) < 5000
 
 
 @on_event_loop
