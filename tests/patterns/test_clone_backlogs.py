@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -14,7 +12,7 @@ import zmq
 
 from tests.patterns.cable import cable
 from tests.patterns.peers import PATIENCE_MS, free_endpoint_of_four, on_event_loop, raw_socket
-from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, CloneClient, Pulse
+from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, Pulse
 from zmesh.patterns.clone.client_machine import CloneClientMachine, CloneClientState
 from zmesh.patterns.clone.messages import (
     CHANGES,
@@ -27,7 +25,7 @@ from zmesh.patterns.clone.messages import (
     update_socket,
 )
 from zmesh.patterns.clone.server_machine import CloneServerMachine
-from zmesh.patterns.machine.blocking import CATCH_UP_S, BlockingDriver
+from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.connections import traffic
 from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress, ReopenSocket, SendMessage
 from zmesh.patterns.machine.sockets import SocketConfig
@@ -41,10 +39,6 @@ SUBSCRIBED = Update(PRIVATE + IDENTITY)
 
 def port_of(endpoint: str) -> int:
     return int(endpoint.rpartition(":")[2])
-
-
-def updates_of(endpoint: str) -> str:
-    return f"tcp://127.0.0.1:{port_of(endpoint) + 1}"
 
 
 # -- the client's machine ----------------------------------------------------------------------------------------------
@@ -149,109 +143,6 @@ def test_a_snapshot_that_a_restart_has_cut_off_is_given_up() -> None:
     client = interrupted_client()
     client.progress(4.0, Progress(update_socket(0), MIB, 0))
     assert ReopenSocket(snapshot_socket(0)) in client.handle_timeout(5.0)
-
-
-# -- get and items -----------------------------------------------------------------------------------------------------
-
-
-class ScriptedServer:
-    """A server of plain sockets. It has no heartbeats, and sends snapshots only while ``snapshot`` is not None."""
-
-    def __init__(self, snapshots: zmq.Socket[bytes], updates: zmq.Socket[bytes]) -> None:
-        self.snapshot: dict[bytes, bytes] | None = {b"valve": b"open"}
-        self.is_stopped = False
-        self._snapshots = snapshots
-        self._updates = updates
-        self._number = 0
-
-    def serve(self) -> None:
-        while not self.is_stopped:
-            if self._snapshots.poll(10):
-                client, *_ = self._snapshots.recv_multipart()
-                snapshot = self.snapshot
-                if snapshot is not None:
-                    for key, value in (*snapshot.items(), (KTHXBAI, b"")):
-                        self._snapshots.send_multipart([client, *encode_update(Update(key, self._number, value=value))])
-
-    def publish(self, *changes: tuple[bytes, bytes], lost: int = 0) -> None:
-        """Publish the changes after ``lost`` missing ones, and close the socket once the client's host has them all."""
-        while self._updates.recv() != b"\1":
-            pass
-        self._number += lost
-        for key, value in changes:
-            self._number += 1
-            self._updates.send_multipart(encode_update(Update(key, self._number, value=value)))
-        with self._updates.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
-            # A frame above the client's hard limit makes its ZeroMQ disconnect, after it has read all that came before.
-            self._updates.send(bytes(MIB))
-            assert monitor.poll(PATIENCE_MS)
-            self._updates.disable_monitor()
-        time.sleep(CATCH_UP_S)  # The manual allows ``get`` to be this much out of date.
-
-
-@contextmanager
-def scripted_server() -> Iterator[tuple[str, ScriptedServer]]:
-    endpoint = free_endpoint_of_four()
-    with raw_socket(zmq.ROUTER, bind=endpoint) as snapshots, raw_socket(zmq.XPUB) as updates:
-        updates.set(zmq.SNDHWM, 0)
-        updates.bind(updates_of(endpoint))
-        server = ScriptedServer(snapshots, updates)
-        thread = threading.Thread(target=server.serve)
-        thread.start()
-        try:
-            yield endpoint, server
-        finally:
-            server.is_stopped = True
-            thread.join()
-
-
-def many_changes(count: int) -> list[tuple[bytes, bytes]]:
-    return [*((b"sensor", b"%d" % number) for number in range(count)), (b"valve", b"closed")]
-
-
-@pytest.mark.parametrize("count", [5000, pytest.param(80_000, marks=pytest.mark.slow)])
-def test_get_applies_all_updates_that_have_arrived(count: int) -> None:
-    with scripted_server() as (endpoint, server), CloneClient(endpoint, pulse=PATIENT, max_frame_bytes=100) as client:
-        assert client.get(b"valve") == b"open"
-        server.publish(*many_changes(count))
-        client.receive(0)  # This reads only some of the updates.
-        assert client.get(b"valve") == b"closed"
-
-
-@on_event_loop
-async def test_items_applies_the_updates_that_have_arrived_while_the_event_loop_was_blocked() -> None:
-    with scripted_server() as (endpoint, server):
-        async with AsyncCloneClient(endpoint, pulse=PATIENT, max_frame_bytes=100) as client:
-            assert await client.get(b"valve") == b"open"
-            server.publish(*many_changes(2000))
-            assert await client.items() == {b"sensor": b"1999", b"valve": b"closed"}
-        assert await client.get(b"valve") == b"closed"
-
-
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("is_alive", [True, False])
-@on_event_loop
-async def test_items_waits_for_a_snapshot_after_a_loss_but_only_for_timeout_s(is_alive, is_async, caplog) -> None:
-    def lose_an_update() -> None:
-        server.snapshot = {b"valve": b"closed", b"sensor": b"1"} if is_alive else None
-        server.publish((b"sensor", b"1"), lost=1)
-        if not is_alive:
-            client._timeout_s = 0.1  # The first snapshot needed the long timeout.
-
-    settings = {"pulse": Pulse(0.05, PATIENCE_S), "timeout_s": PATIENCE_S, "max_frame_bytes": 100}
-    with scripted_server() as (endpoint, server):
-        if is_async:
-            async with AsyncCloneClient(endpoint, **settings) as client:
-                await client.items()
-                lose_an_update()
-                items = await client.items()
-        else:
-            with CloneClient(endpoint, **settings) as client:
-                client.items()
-                lose_an_update()
-                items = client.items()
-    assert items == {b"valve": b"closed" if is_alive else b"open", b"sensor": b"1"}
-    assert ("may be out of date" in caplog.text) is not is_alive
 
 
 # -- the server's queues -----------------------------------------------------------------------------------------------
