@@ -222,8 +222,9 @@ async def titanic(trial: Trial) -> Workload:
 
 
 async def pipeline(trial: Trial) -> Workload:
-    # On a busy machine, healthy workers miss their deadlines too, so a task needs more attempts than there are faults.
-    settings = {"at_once": 20, "work_s": trial.pulse.silence_s, "tries": 20, "pulse": trial.pulse}
+    # Under faults, the timeouts are so short that healthy workers on a busy machine miss them too.
+    tries = 20 if trial.has_faults else 1
+    settings = {"at_once": 20, "work_s": trial.pulse.silence_s, "tries": tries, "pulse": trial.pulse}
     source = await trial.open("Pipeline", free_endpoint(), options=trial.server_options, **settings)
     for _ in range(3):
         trial.start("ParanoidPirateWorker", source.endpoint(), handler="answer", pulse=trial.pulse)
@@ -246,10 +247,12 @@ async def pipeline(trial: Trial) -> Workload:
             await trial.consume(source.results(tasks()), check, pause_s)
         require(len(balance) == count and not any(balance.values()), Invariant.RESULTS, "tasks were lost or repeated")
 
-    return Workload(
-        lambda: run(trial.count(10), lambda _: trial.request()),
-        lambda: run(FLOOD_MESSAGES, lambda number: [b"0", b"%d" % number, b"x" * PADDING_BYTES], PAUSE_S),
-    )
+    async def overload() -> None:
+        await run(FLOOD_MESSAGES, lambda number: [b"0", b"%d" % number, b"x" * PADDING_BYTES], PAUSE_S)
+        if not trial.has_faults:
+            await trial.restart_gracefully()
+
+    return Workload(lambda: run(trial.count(10), lambda _: trial.request()), overload)
 
 
 # -- streams -----------------------------------------------------------------------------------------------------------

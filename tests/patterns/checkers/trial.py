@@ -204,6 +204,13 @@ class Trial:
         """Wait until every program has run, so that a flood is as slow as the machine."""
         await asyncio.gather(*(program.next_report() for program in self.programs))
 
+    async def restart_gracefully(self) -> None:
+        """Restart the blocking programs, which finish their work first. SIGTERM cancels the asyncio ones."""
+        for program in self.programs:
+            if not program.role.name.startswith("Async"):
+                await program.stop(signal.SIGTERM)
+                program.start()
+
     async def require_progress(self, when: str) -> None:
         goal = self.successes + SUCCESSES
         await eventually(lambda: self.successes >= goal, Invariant.PROGRESS, f"the clients do not succeed {when}")
