@@ -171,7 +171,8 @@ async def request_proxy(trial: Trial) -> Workload:
     servers = free_endpoint()
     # ZeroMQ's queue for the server would hold the whole flood.
     options = trial.server_options | {zmq.SNDHWM: 50}
-    trial.start("RequestProxy", clients, servers, waiting=WAITING, options=options, **trial.queueing)
+    limits = {"waiting": WAITING, "max_backlog_bytes": BACKLOG_BYTES}
+    trial.start("RequestProxy", clients, servers, options=options, **limits, **trial.queueing)
     server = trial.socket(zmq.REP, trial.client_options | {zmq.RCVHWM: 1})
     server.connect(servers)
     handlers = Handlers(server, trial.overload_flag)
@@ -357,10 +358,7 @@ def bottleneck(trial: Trial, machine: str) -> tuple[dict[str, Any], Callable[[An
             await asyncio.sleep(SLOW_S)
         return await trial.stage.call(subscriber.receive)
 
-    return {"slow_machine": machine if is_proxy_slow else None, **BOUND}, receive
-
-
-BOUND = {}
+    return {"slow_machine": machine if is_proxy_slow else None, "max_backlog_bytes": BACKLOG_BYTES}, receive
 
 
 async def publication_proxy(trial: Trial) -> Workload:
@@ -398,7 +396,9 @@ async def black_box(trial: Trial) -> Workload:
     publisher, source = bound_publisher(trial)
     endpoints = [free_endpoint(), free_endpoint()]
     machine = "zmesh.patterns.black_box:BlackBoxMachine"
-    trial.start("BlackBoxReader", source, endpoints, waiting=WAITING, slow_machine=machine, **BOUND)
+    trial.start(
+        "BlackBoxReader", source, endpoints, waiting=WAITING, slow_machine=machine, max_backlog_bytes=BACKLOG_BYTES
+    )
     workers = [trial.socket(zmq.PULL, {}) for _ in endpoints]
 
     async def receive(number: int) -> list[bytes]:
