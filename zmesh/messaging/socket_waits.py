@@ -35,7 +35,7 @@ MIN_STALL_S: Final = 0.005
 PROMPT_S: Final = 0.025
 # A stall is remembered for this long, because ZeroMQ's own thread must first read what a suspended process has missed.
 STALL_MEMORY_S: Final = 0.25
-# The node's timers can be a second apart, and a stall is noticed only once one is due. So for ``WATCH_S`` after a
+# The node's timers can be a second apart, and a stall is noticed only if it delays one. So for ``WATCH_S`` after a
 # message with a TTL below ``SHORT_TTL_MS``, a further timer runs ``CHECKS_PER_TTL`` times per TTL.
 SHORT_TTL_MS: Final = 2000
 WATCH_S: Final = 2.0
@@ -50,7 +50,7 @@ class _Stall(Struct):
 
 
 class SenderLag:
-    """The usual lag of the frames that one process sends to one socket of this node. All times are in seconds.
+    """The usual lag of the frames that one process sends to this node. All times are in seconds.
 
     The hot paths skip ``SocketWaits.measure`` if a frame's lag is between ``lowest`` and ``highest``, and only set
     ``confirmed_at``.
@@ -61,18 +61,12 @@ class SenderLag:
     def __init__(self) -> None:
         self.usual = inf
         self.lowest = inf
-        # This is ``-inf`` while the socket has a backlog, so that every frame is measured.
+        # This is ``-inf`` while the sender has a backlog, so that every frame is measured.
         self.highest = -inf
         # A frame last had the usual lag at this time.
         self.confirmed_at = 0.0
         # The current backlog began at this time.
         self.behind_since = 0.0
-
-    def begin_with(self, other: SenderLag) -> None:
-        """Adopt the usual lag of another socket with the same sender, unless this one has had a frame."""
-        if self.usual == inf:
-            self.usual = other.usual
-            self.confirmed_at = other.confirmed_at
 
 
 class SocketWaits:
@@ -99,7 +93,9 @@ class SocketWaits:
         self._watch_until = -inf
         self._watched_ttl_ms = inf
         self._timer: asyncio.Handle | None = None
-        self._check_at = inf
+        self._armed_at = -inf
+        # The timer is due at this time, which is infinite while no backlog or short TTL needs it.
+        self.check_at = inf
 
     def measure(self, sender: SenderLag, now: float, lag: float) -> int:
         """Return for how many milliseconds a frame with this lag has certainly waited in its socket."""
@@ -141,9 +137,10 @@ class SocketWaits:
     def record_stall(self, now: float, late_s: float) -> None:
         """Record that a timer is ``late_s`` late."""
         if late_s >= MIN_STALL_S:
-            while self._stalls and self._stalls[0].ended_at < now - late_s - STALL_MEMORY_S:
+            length_s = self._stall_s(now, late_s)
+            while self._stalls and self._stalls[0].ended_at < now - length_s - STALL_MEMORY_S:
                 self._stalls.popleft()
-            self._stalls.append(_Stall(now, late_s))
+            self._stalls.append(_Stall(now, length_s))
 
     def close(self) -> None:
         if self._timer is not None:
@@ -151,25 +148,33 @@ class SocketWaits:
 
     def _recent_stall_s(self, now: float) -> float:
         """Return the length of the longest recent stall, including one whose timers have yet to run."""
-        overdue_s = max(0.0, now - self._check_at, self._timers.overdue_s(now))
+        overdue_s = max(0.0, now - self.check_at, self._timers.overdue_s(now))
+        current_s = self._stall_s(now, overdue_s)
         # The stalls that came shortly before the latest one are remembered for as long as that is.
-        if not self._stalls or self._stalls[-1].ended_at < now - overdue_s - STALL_MEMORY_S:
-            return overdue_s
-        return max(overdue_s, *[stall.length_s for stall in self._stalls])
+        if not self._stalls or self._stalls[-1].ended_at < now - current_s - STALL_MEMORY_S:
+            return current_s
+        return max(current_s, *[stall.length_s for stall in self._stalls])
+
+    def _stall_s(self, now: float, late_s: float) -> float:
+        """Return the length of a stall that has delayed a timer. It may have begun as soon as a timer was last set."""
+        if late_s < PROMPT_S:
+            return late_s
+        return max(late_s, now - max(self._armed_at, self._timers.armed_at))
 
     def _check_after(self, now: float, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self.record_stall(now, now - self._check_at)
-        self._check_at = now + delay_s
+            self.record_stall(now, now - self.check_at)
+        self._armed_at = now
+        self.check_at = now + delay_s
         self._timer = self._loop.call_later(delay_s, self._check) if delay_s else self._loop.call_soon(self._check)
 
     def _check(self) -> None:
         """Record a stall, and end the backlogs whose sockets are empty."""
         now = self._clock()
-        self.record_stall(now, now - self._check_at)
+        self.record_stall(now, now - self.check_at)
         self._timer = None
-        self._check_at = inf
+        self.check_at = inf
         for sender, iterations in list(self._backlogs.items()):
             if iterations < EMPTY_ITERATIONS:
                 self._backlogs[sender] = iterations + 1

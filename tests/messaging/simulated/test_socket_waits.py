@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from functools import partial
+from math import inf
 
 import pytest
 
@@ -42,6 +43,8 @@ class Commands:
         return self
 
     def handle(self, message):
+        if message.payload == b"block":
+            return None
         number = int(message.payload[:8])
         self.ages_s[number] = self.mesh.now - self.sent_at[number]
         if self.block_s:
@@ -169,12 +172,56 @@ async def test_clock_that_is_set_before_a_stall_expires_nothing_early(mesh, kind
     commands.assert_only_expired_are_missing(0.5, read_at, 0.1)
 
 
+@pytest.mark.parametrize("kind", ["direct", "broadcast"])
+@pytest.mark.parametrize("step_s", [-200, -0.2, 0.2, 200])
+@directed
+async def test_clock_that_is_set_on_a_quiet_link_changes_no_ttl(mesh, kind, step_s):
+    commands = await Commands(mesh).start()
+    await commands.stream(1, 1, 0.5, kind)
+    mesh.host("desk").clock.step_wall(step_s)
+    await asyncio.sleep(1.1)
+    read_at = mesh.now + 3
+    commands.process.stall(3)
+    await commands.stream(40, 0.1, 0.5, kind)
+    commands.assert_only_expired_are_missing(0.5, read_at, SLACK_S)
+
+
+@pytest.mark.parametrize("idle_s", [5, 5.25, 5.5, 5.75])
+@directed
+async def test_whole_stall_of_an_idle_node_counts(mesh, idle_s):
+    commands = await Commands(mesh).start()
+    await commands.stream(1, idle_s, 0.5)
+    commands.process.suspend(1.5)
+    await commands.stream(1, 2, 1.4)
+    assert list(commands.ages_s) == [0]
+
+
+@pytest.mark.parametrize("to_agent", [ROBOT, None], ids=["direct", "broadcast"])
+@directed
+async def test_local_message_expires_behind_a_handler_that_blocks(mesh, to_agent):
+    commands = await Commands(mesh).start()
+    robot = commands.robot
+    await robot.agent(3, handler=lambda message: commands.process.block(1 if message.payload == b"block" else 0))
+    await robot.agent(4)
+
+    async def send():
+        await robot.network.send_message(AgentMessage(4, to_agent and 3, b"block"))
+        for ttl_ms in (900, 1100):
+            commands.sent_at.append(mesh.now)
+            await robot.network.send_message(AgentMessage(4, to_agent, b"%8d" % (ttl_ms > 1000), ttl=ttl_ms))
+
+    await robot.call(send)
+    await asyncio.sleep(2)
+    assert list(commands.ages_s) == [1]
+
+
 @directed
 async def test_clock_that_is_set_back_during_a_stall_costs_at_most_that_stall(mesh):
     commands = await Commands(mesh).start()
     await commands.stream(5, 0.1, 0.5)
     commands.process.stall(1)
     mesh.host("desk").clock.step_wall(-200)
+    # The stall counts from the robot's last timer, which is a tenth of the TTL earlier at most.
     await commands.stream(15, 0.1, 1.1)
     await commands.stream(15, 0.1, 0.05)
     assert len(commands.ages_s) == 35
@@ -212,8 +259,8 @@ async def test_timer_for_short_ttls_ends_with_their_messages(mesh):
     waits = node_of(commands.robot.network).plane.runtime.socket_waits
     await commands.stream(1, 1, 60)
     await commands.stream(5, 0.1, 2)
-    assert waits._timer is None
+    assert waits.check_at == inf
     await commands.stream(1, 1.9, 1)
-    assert waits._timer is not None
+    assert waits.check_at < inf
     await asyncio.sleep(0.3)
-    assert waits._timer is None
+    assert waits.check_at == inf

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, count, repeat
+from math import inf
 from types import MappingProxyType
 from typing import Final, Protocol
 
@@ -116,8 +117,8 @@ class PublishedMessages(Struct, gc=False):
     # Only a frame with a single message can have options.
     options: BroadcastOptions | None = None
     priority: int = NORMAL
-    # The TTL of another node's broadcast began at this time of the local clock.
-    published_at: float | None = None
+    # A broadcast's TTL counts from this time of the local clock.
+    published_at: float = inf
 
     @property
     def is_durable(self) -> bool:
@@ -611,7 +612,7 @@ class LocalMembers:
                 batch = Batch(messages, length, UNMETERED, None, credit_bytes, None)
                 batch.trace = trace or NO_TRACE
                 if not is_plain:
-                    self._apply_options(batch, frame)
+                    self._apply_options(batch, frame, is_own=is_own)
 
                 is_replaying = agent_id in replays
                 if record_group.is_droppable or self._overflows or self._buffers:
@@ -668,16 +669,15 @@ class LocalMembers:
                 _refuse(self._runtime, origin, record_group, first)
             first += len(record_group.payloads)
 
-    def _apply_options(self, batch: Batch, frame: PublishedMessages) -> None:
+    def _apply_options(self, batch: Batch, frame: PublishedMessages, *, is_own: bool) -> None:
         """Give a batch the frame's options, priority and expiry time."""
         options = frame.options
         if options is not None:
             batch.messages = messages_with_options(batch.messages, options)
             batch.priority = options.priority
             if options.ttl_ms:
-                published_at = self._clock() if frame.published_at is None else frame.published_at
-                batch.deadline = published_at + options.ttl_ms / 1000
-                if options.ttl_ms < SHORT_TTL_MS and frame.published_at is not None:
+                batch.deadline = frame.published_at + options.ttl_ms / 1000
+                if options.ttl_ms < SHORT_TTL_MS and not is_own:
                     self._runtime.socket_waits.watch(options.ttl_ms)
         if frame.priority != NORMAL:
             batch.messages = with_priority(batch.messages, frame.priority)

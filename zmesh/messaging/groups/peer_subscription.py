@@ -147,7 +147,8 @@ class PeerSubscription:
         # -- what the owner records about this peer
         # ``arrivals.socket`` and ``arrivals.link`` describe the last frame that came by each of the two paths.
         self.arrivals = FrameArrivals()
-        self.socket_lag = SenderLag()
+        # This becomes the link's own object when the peer confirms a subscription.
+        self.lag = SenderLag()
         self.last_frame_at = -inf
         self.agents_version = 0  # No frame of the peer has stated a higher one.
         # Until this time, the peer's frames get prompt reports, because the peer has asked for an acknowledgement.

@@ -191,7 +191,7 @@ class Subscriptions:
 
         # A TTL also runs while the frame waits in this node's socket.
         if path is peer.arrivals.socket:
-            sender = peer.socket_lag
+            sender = peer.lag
             lag = now - frame.timestamp / 1000
             if sender.lowest <= lag <= sender.highest:
                 sender.confirmed_at = now
@@ -396,8 +396,7 @@ class Subscriptions:
             self._conflating_subscribers.renew(peer.node_id)
             self._conflating_subscribers.ask_retained(peer.node_id, control.topic)
         peer.mark_confirmed(feed)
-        # The first published frame may already have to wait, so the link provides the usual lag until then.
-        peer.socket_lag.begin_with(self._links.link_to_node(peer.node_id).inbound.lag)
+        peer.lag = self._links.link_to_node(peer.node_id).inbound.lag
 
         has_missed_messages = control.position > (feed.subscriber.expected or 0)
         if not has_missed_messages:

@@ -488,7 +488,10 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         if parts.choices.by_node or record_groups[0].is_droppable:
             self._drop_on_crowded_paths(now, record_groups)
-        ttl_ms = 0 if frame.options is None else frame.options.ttl_ms
+        ttl_ms = 0
+        if frame.options is not None:
+            ttl_ms = frame.options.ttl_ms
+            frame.published_at = now
         link_copies = machine.published(now, count, data, ttl_ms)
         parts.positions.frames_published(now)
         if parts.throttles.groups and _uses_credit(record_groups):

@@ -26,7 +26,7 @@ from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.links.link import NO_RECORD, Link
-from zmesh.messaging.links.peer_clocks import PeerClocks
+from zmesh.messaging.links.peer_clocks import OwnClock, PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
 from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.protocol.control_codec import AskOutcome
@@ -101,6 +101,7 @@ class LinkTable:
         self._closed_sessions: BoundedTable[str, InboundSession] = BoundedTable(MAX_CLOSED_SESSIONS)
         self._last_session_number = runtime.incarnation - 1
         self._clocks = PeerClocks(runtime, self.get)
+        self._timers.add(OwnClock(runtime, self.by_node, self.dead).check, groups=0)
         # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
         # flag stays false until any link has had one, so that publishing can skip the search for preambles.
         self.uses_preambles = False

@@ -1,8 +1,8 @@
-"""``PeerClocks``: reports peers whose clocks differ from this machine's, until they agree again."""
+"""``PeerClocks`` reports peers whose clocks differ from this machine's. ``OwnClock`` tells peers that it was set."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from math import inf
 from typing import Final
 
@@ -19,6 +19,32 @@ MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer whose clock differs is made to send a frame at this interval, so that a corrected clock is noticed even on an
 # idle link.
 PROBE_S: Final = 5.0
+# Peers are told if this machine's clock is set by this much. NTP slews smaller errors instead.
+MIN_STEP_S: Final = 0.05
+
+
+class OwnClock:
+    """Sends a record over every link when this machine's clock has been set.
+
+    A peer compares timestamps to find out how long a frame has waited in its socket (``socket_waits.py``). Over a quiet
+    link, it would otherwise first see the step in a frame that has waited, and take it for a part of that wait.
+    """
+
+    def __init__(self, runtime: NodeRuntime, links: Mapping[str, Link], dead: Container[str]) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._dead = dead
+        self._offset_s = runtime.wall_ns() / 1e9 - runtime.clock()
+
+    def check(self, now: float) -> float:
+        """Look for a step since the last call. Returns the time of the next idle check."""
+        offset_s = self._runtime.wall_ns() / 1e9 - self._runtime.clock()
+        if abs(offset_s - self._offset_s) >= MIN_STEP_S:
+            for node_id, link in self._links.items():
+                if link.knows_peer_session and node_id not in self._dead:
+                    link.append_control(AskOutcome(NO_RECORD))
+        self._offset_s = offset_s
+        return self._runtime.timers.next_idle_check(now)
 
 
 class PeerClocks:

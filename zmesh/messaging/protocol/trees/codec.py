@@ -6,6 +6,7 @@ has published and signed it, so that every node on the path can verify it.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Annotated, Final
 
 import msgspec
@@ -51,7 +52,7 @@ class SignedFrame(Struct):
     published: bytes
     signature: bytes
     topic_frame: VersionedTopicFrame | None
-    arrived_at: float | None = None
+    arrived_at: float = inf
 
 
 class _Gossip(Struct, array_like=True, frozen=True, tag=0):
