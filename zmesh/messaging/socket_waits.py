@@ -135,7 +135,7 @@ class SocketWaits:
         return max(self._watched_ttl_ms / 1000 / CHECKS_PER_TTL, MIN_STALL_S)
 
     def record_stall(self, now: float, late_s: float) -> None:
-        """Record that a timer is ``late_s`` late."""
+        """Record that a timer is ``late_s`` late, or that a handler has blocked for so long."""
         if late_s >= MIN_STALL_S:
             length_s = self._stall_s(now, late_s)
             while self._stalls and self._stalls[0].ended_at < now - length_s - STALL_MEMORY_S:

@@ -54,7 +54,8 @@ class PollingLoop(VirtualLoop):
 class BlockingProcess(CoroutineProcess):
     """A process that can ``block`` or be suspended, and reads its sockets as those of ``transport/zeromq.py`` do.
 
-    ``block`` runs the rest of the world from inside the caller. So only one process of a world may use it.
+    ``block`` runs the rest of the world from inside the caller. So only one process of a world may use it, and
+    the coroutine of ``direct`` does not run meanwhile.
     """
 
     _loop_class = PollingLoop

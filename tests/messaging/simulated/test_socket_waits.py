@@ -264,3 +264,23 @@ async def test_timer_for_short_ttls_ends_with_their_messages(mesh):
     assert waits.check_at < inf
     await asyncio.sleep(0.3)
     assert waits.check_at == inf
+
+
+@pytest.mark.parametrize("block_s", [0.08, 0.15, 0.8])
+@directed
+async def test_first_slow_call_of_an_idle_node_counts_even_if_it_delays_no_timer(mesh, block_s):
+    commands = await Commands(mesh).start()
+    await commands.stream(1, 0, 60)
+    commands.block_s = block_s
+
+    async def send_two():
+        await commands.send(60)
+        await asyncio.sleep(0.01)
+        await commands.send(0.03)
+
+    # The pauses shift the calls against the node's timers.
+    for _ in range(5):
+        await asyncio.sleep(5.13)
+        await commands.desk.call(send_two)
+    await asyncio.sleep(1)
+    assert list(commands.ages_s) == [0, 1, 3, 5, 7, 9]

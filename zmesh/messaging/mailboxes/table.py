@@ -58,7 +58,7 @@ class Mailboxes(dict[int, Mailbox]):
         # in a mailbox, and ``in_flight`` those whose handlers are suspended.
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
-        turn_scheduler = TurnScheduler(runtime.loop, runtime.clock, runtime.statistics)
+        turn_scheduler = TurnScheduler(runtime.loop, runtime.clock, runtime.statistics, runtime.socket_waits)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), turn_scheduler, runtime.clock, runtime.timers)
         self.request_control = RequestControl(self, self.handlers)
         self._latest_policy_pass: _PolicyPass | None = None

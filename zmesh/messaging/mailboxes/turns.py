@@ -14,6 +14,7 @@ from typing import Any, Final
 from zmesh.base.statistics import Counters
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, NORMAL, PriorityQueue
+from zmesh.messaging.socket_waits import SocketWaits
 
 # A call is slow if it overruns a check by this long. Checks are equally far apart, so that a quick call needs only one
 # comparison. A call of twice this duration is therefore always slow, and a shorter one than this never is.
@@ -34,9 +35,12 @@ SIMULATED_TICK_S: Final = 1e-6
 class TurnScheduler:
     """Gives the held mailboxes of a node their turns, one at a time, and lets the event loop read in between."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float], statistics: Counters) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float], statistics: Counters, waits: SocketWaits
+    ) -> None:
         self.loop = loop
         self.clock = clock
+        self._socket_waits = waits
         self._statistics = statistics
         self._tick_s = SIMULATED_TICK_S if getattr(loop, "is_simulated", False) else 0.0
         # ``_tick`` is scheduled whenever this ordered set is not empty.
@@ -51,10 +55,13 @@ class TurnScheduler:
             self.loop.call_later(self._tick_s, self._tick)
         self.waiting[turns] = None
 
-    def read_sockets(self, limit_s: float) -> None:
-        """Delay the next turn until the sockets are empty. ``limit_s`` keeps a flood from starving the handlers."""
+    def read_sockets(self, blocked_s: float) -> None:
+        """Delay the next turn until the sockets are empty, but in a flood only for as long as the last call took."""
+        now = self.clock()
+        # The call need not have delayed a timer, which is the only other sign of a stall.
+        self._socket_waits.record_stall(now, blocked_s)
         self._quiet_ticks_left = QUIET_TICKS
-        self._read_until = self.clock() + limit_s
+        self._read_until = now + blocked_s
 
     def _tick(self) -> None:
         arrivals = self._statistics.frames_received + self._statistics.messages_delivered
