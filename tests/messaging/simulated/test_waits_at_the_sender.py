@@ -1,4 +1,4 @@
-"""The time for which backpressure holds a request or a broadcast at its sender counts towards its TTL."""
+"""A wait for room at the sender counts towards a TTL, and an urgent message waits for no lower priority there."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.support.directed import directed
-from zmesh import AgentMessage, LossCause, MessageState
+from zmesh import AgentMessage, LossCause, MessagePriority, MessageState
 
 
 @pytest.mark.parametrize("size", [10, 2_000_000])
@@ -57,3 +57,46 @@ async def test_broadcast_that_waits_for_credit_uses_up_its_ttl(mesh, ttl_ms, is_
         assert 2 not in ttls_ms
         assert losses == [(LossCause.EXPIRED, receipt.message_id)]
         assert (receipt.state, receipt.cause) == (MessageState.FAILED, "expired")
+
+
+@pytest.mark.parametrize("mailbox_limit", [1, 4, 40])
+@directed
+async def test_urgent_messages_are_held_back_only_until_the_earlier_urgent_ones_have_started(mesh, mailbox_limit):
+    desk, robot = await mesh.node("desk"), await mesh.node("robot")
+    started = []
+
+    async def work(message):
+        started.append(message.payload)
+        await asyncio.sleep(0.1)
+
+    async def send(count, payload, priority):
+        for _ in range(count):
+            await sender.send(2, payload, priority=priority, wait_for_ready=not started)
+
+    await robot.agent(2, handler=work, concurrency=1, mailbox_limit=mailbox_limit)
+    sender = await desk.agent(1)
+    await desk.call(send, 1, b"hello", MessagePriority.NORMAL)
+    await asyncio.sleep(1)
+    await desk.call(send, 100, b"move", MessagePriority.NORMAL)
+    for _ in range(2):
+        await desk.call(send, mailbox_limit // 4 + 1, b"stop", MessagePriority.CRITICAL)
+        await asyncio.sleep(2)
+    assert started.count(b"stop") == 2 * (mailbox_limit // 4 + 1)
+    assert started.count(b"move") < 40
+
+
+@directed
+async def test_large_local_message_that_waits_for_room_uses_up_its_ttl(mesh):
+    robot = await mesh.node("robot")
+    ttls_ms = []
+
+    async def work(message):
+        ttls_ms.append(message.ttl)
+        await asyncio.sleep(2)
+
+    await robot.agent(2, handler=work)
+    sender = await robot.agent(1)
+    for _ in range(3):
+        await robot.call(sender.send, 2, bytes(2_000_000), ttl_ms=10_000)
+    await asyncio.sleep(1)
+    assert ttls_ms == pytest.approx([10_000, 8000, 8000], abs=100)

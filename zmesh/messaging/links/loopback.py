@@ -148,8 +148,12 @@ class LocalOutbox(Outbox):
     async def send_large(
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
     ) -> int:
-        """Add a record of any size: there are no frames here."""
+        """Add a record of any size: there are no frames here. Pass a copy of a route that has a TTL."""
+        began = self._runtime.clock()
         await self.wait_for_room(len(payload), route.priority, route.mailbox)
+        # An answer has no mailbox, and its ``ttl_ms`` is a load.
+        if route.ttl_ms and route.mailbox is not None:
+            route.ttl_ms = max(1, route.ttl_ms - int((self._runtime.clock() - began) * 1000))
         if label is not None:
             return self.append_labelled(route, payload, label)
         return self.append(route, payload, correlation)

@@ -299,7 +299,7 @@ class MailboxBackpressure(Generic[S]):
 
     If one of them then sends a single message, the mailbox empties again with 49 and 50 unused, and both are released.
 
-    HIGH and CRITICAL messages are held back only if they alone fill a quarter of the mailbox.
+    HIGH and CRITICAL messages are held back only if they alone fill a quarter of the mailbox, and until they have left.
 
     The methods return the instructions that the caller must send to the senders, in order.
     """
@@ -366,6 +366,9 @@ class MailboxBackpressure(Generic[S]):
         if priority > NORMAL:
             self._urgent_count -= count
             self._urgent_bytes -= size
+            is_half_full = self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2
+            if is_half_full and not self._urgent_count:
+                return self._let_urgent_pass()
         if self.queued > self._allot_threshold:
             return []
         if self.queued < 0 or self.queued_bytes < 0:
@@ -373,6 +376,13 @@ class MailboxBackpressure(Generic[S]):
         if not self.held or self.queued_bytes > self._limit_bytes // 2:
             return []
         return self.allot_room()
+
+    def _let_urgent_pass(self) -> list[SenderAllowance[S]]:
+        """Stop holding back urgent messages, which would otherwise wait for the backlog of lower priorities."""
+        sources = [source for source, held in self.held.items() if held.level > NORMAL]
+        for source in sources:
+            self.held[source].level = NORMAL
+        return [SenderAllowance(source, NORMAL, allowance=0) for source in sources]
 
     def allot_room(self) -> list[SenderAllowance[S]]:
         """Top up the held senders that run low to an equal share of the room. An empty mailbox releases the others."""

@@ -192,7 +192,8 @@ def test_urgent_messages_are_held_only_where_they_fill_the_mailbox_themselves() 
     assert pressure.arrived("a", 20, 20) == []
     assert pressure.arrived("a", 1, 1, 2) == []
     assert pressure.arrived("a", 1, 1, 3) == [SenderAllowance("a", 3, 0)]
-    assert pressure.departed(2, 2, 3) == []
+    assert pressure.departed(1, 1, 3) == []
+    assert pressure.departed(1, 1, 2) == [SenderAllowance("a", 1, 0)], "no urgent message is left"
     assert pressure.departed(23, 23) == []
     assert pressure.departed(1, 1) == [SenderAllowance("a", 1, 4)]
     assert pressure.departed(4, 4) == [SenderAllowance("a", 1, 4)]
