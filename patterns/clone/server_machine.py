@@ -112,7 +112,7 @@ class CloneServerMachine(PatternMachine[Any]):
         # The XPUB socket reports a subscription as the byte 1, followed by the topic. An empty update on a client's
         # private topic confirms that the client's subscriptions are in effect.
         subscription = frames[0] if len(frames) == 1 else b""
-        is_private = subscription[:2] == b"\1" + PRIVATE and len(subscription) == 2 + IDENTITY_BYTES
+        is_private = subscription[:1] == b"\1" and _is_private(subscription[1:])
         return [SendMessage(UPDATES, encode_update(Update(subscription[1:])))] if is_private else []
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
@@ -123,6 +123,10 @@ class CloneServerMachine(PatternMachine[Any]):
 
     def max_behind_bytes(self) -> float:
         return self._size_bytes + MAX_REPLACED_BYTES
+
+    def reloads_when_disconnected(self, topic: bytes) -> bool:
+        """Only zmesh's clients have a private topic. One of the Guide would keep its old values for good."""
+        return _is_private(topic)
 
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
         effects: list[Effect[Any]] = []
@@ -226,6 +230,10 @@ class CloneServerMachine(PatternMachine[Any]):
 # A passive server keeps each client's change for at least this long, in case it must take over. If the active server is
 # still alive after this time, it is assumed to have handled the change.
 UNCONFIRMED_S: Final = 1.0
+
+
+def _is_private(topic: bytes) -> bool:
+    return topic[:1] == PRIVATE and len(topic) == 1 + IDENTITY_BYTES
 
 
 class _PendingChanges:
@@ -344,6 +352,9 @@ class ClonePairMachine(PatternMachine[Any]):
 
     def max_behind_bytes(self) -> float:
         return self.server.max_behind_bytes()
+
+    def reloads_when_disconnected(self, topic: bytes) -> bool:
+        return _is_private(topic)
 
     def overflowed(self, now: float, socket: str) -> list[Effect[Any]]:
         return [] if self.is_active else self.client.overflowed(now, socket)

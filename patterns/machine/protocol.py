@@ -177,6 +177,10 @@ class PatternMachine(Generic[Item]):
         """Return how many bytes a socket with ``limits_subscriber_queues`` may queue for one subscriber."""
         return BACKLOG_BYTES
 
+    def reloads_when_disconnected(self, topic: bytes) -> bool:
+        """Whether a subscription shows that its subscriber recovers what it has missed. Only those are limited."""
+        return True
+
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
         """Handle the loss of incoming messages, which were dropped because the buffer exceeded ``backlog_bytes``.
 

@@ -220,6 +220,24 @@ async def test_a_high_water_mark_of_the_user_replaces_the_limit_in_bytes() -> No
         link.repair()
 
 
+@on_event_loop
+async def test_a_subscriber_that_would_not_reload_stays_connected() -> None:
+    endpoint = free_endpoint_of_four()
+    async with (
+        AsyncCloneServer(endpoint) as server,
+        AsyncCloneClient(endpoint, b"/other/", pulse=PATIENT, timeout_s=PATIENCE_S) as writer,
+    ):
+        with raw_socket(zmq.SUB) as subscriber:
+            subscriber.set(zmq.RCVHWM, 1)
+            subscriber.subscribe(b"/other/")
+            subscriber.connect(f"tcp://127.0.0.1:{port_of(endpoint) + 1}")
+            while not subscriber.poll(0):
+                await writer.set(b"/other/state", b"old")
+            for _ in range(50):
+                await writer.set(b"/other/picture", bytes(2 * MIB))
+            assert server.dropped() == 0
+
+
 class StrictPublisher(PatternMachine[None]):
     """Counts subscriptions, and lets a subscriber be 1 MiB behind."""
 

@@ -41,6 +41,7 @@ class _Subscriber:
         # This maps each topic to its count of published bytes at the last check. No topic is a prefix of another.
         self.topics: dict[bytes, int] = {}
         self.queued_bytes = 0
+        self.can_reload = False
         self._sent_bytes = 0
 
     def measure(self, published_bytes: dict[bytes, int]) -> None:
@@ -128,6 +129,7 @@ class SubscriberQueues:
             self._check()
 
     def _subscribe(self, subscriber: _Subscriber, topic: bytes) -> None:
+        subscriber.can_reload |= self._machine.reloads_when_disconnected(topic)
         # ZeroMQ sends a message once, however many of the subscriber's topics match it.
         if topic.startswith(tuple(subscriber.topics)):
             return
@@ -151,7 +153,7 @@ class SubscriberQueues:
         limit_bytes = self._machine.max_behind_bytes()
         for descriptor, subscriber in list(self._subscribers.items()):
             subscriber.measure(self._published_bytes)
-            if subscriber.queued_bytes > limit_bytes:
+            if subscriber.can_reload and subscriber.queued_bytes > limit_bytes:
                 self.closed(descriptor)
                 with suppress(OSError):  # The connection may have just ended.
                     host, _ = subscriber.meter.abort()
