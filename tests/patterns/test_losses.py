@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -18,7 +19,9 @@ from tests.patterns.peers import on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, echo
 from tests.support.real_meshes import until
 from zmesh.patterns import ConfigurationError, Limits
-from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.connections.backlog import Backlog, held_bytes
+from zmesh.patterns.machine.connections.read_ahead import ReadAhead
+from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.proxy import RequestProxyMachine
 
@@ -468,6 +471,23 @@ async def test_a_flood_is_discarded_unread_and_in_whole_messages(is_async):
         numbers = await forward(scene, *ends, messages)
     assert numbers[-4:] == list(range(numbers[-1] - 3, numbers[-1] + 1))
     assert numbers[-1] < 40
+
+
+def test_without_a_limit_small_messages_are_read_ahead_only_after_two_seconds_and_then_not_again():
+    with zmq.Context() as context, context.socket(zmq.SUB) as socket:
+        backlog = Backlog(math.inf)
+        read_ahead = ReadAhead(socket, lambda flags: [bytes(MIB)], backlog, math.inf, LossReporter())
+        read_ahead.count_per_step(NEWS)
+        # This time is in the future, so a busy machine does not use up the two seconds.
+        read_ahead.behind_since = time.monotonic() + PATIENCE_S
+        read_ahead.read()
+        assert not backlog
+        read_ahead.behind_since = time.monotonic() - 2
+        read_ahead.read()
+        assert backlog.size_bytes // MIB == 32
+        backlog.pop()
+        read_ahead.read()
+        assert backlog.size_bytes // MIB == 31
 
 
 @pytest.mark.parametrize("leaves_by", ["forwarding", "expiry"])
