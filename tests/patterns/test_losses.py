@@ -19,7 +19,7 @@ from tests.patterns.peers import on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, echo
 from tests.support.real_meshes import until
 from zmesh.patterns import ConfigurationError, Limits
-from zmesh.patterns.machine.connections.backlog import Backlog, held_bytes
+from zmesh.patterns.machine.connections.backlog import Backlog, drain_thread, held_bytes
 from zmesh.patterns.machine.connections.read_ahead import ReadAhead
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.overload import OverloadOptions
@@ -78,13 +78,15 @@ class Scene:
         counts = self.subject.dropped()
         return sum(counts.values()) if isinstance(counts, dict) else counts
 
-    async def run_until(self, condition):
-        while not condition():
+    async def run_until(self, condition, handle=echo):
+        def run_and_check():
             if not self.is_async and hasattr(self.subject, "serve"):
-                self.subject.serve(echo, for_s=0)
+                self.subject.serve(handle, for_s=0)
             elif not self.is_async and hasattr(self.subject, "run"):
                 self.subject.run(0)
-            await asyncio.sleep(0.001)
+            return condition()
+
+        await until(run_and_check, "the object has handled its messages")
 
     def serve_in_background(self, handle):
         serving = asyncio.create_task(self.subject.serve(handle))
@@ -357,8 +359,7 @@ async def test_closing_reports_a_reply_that_was_not_sent_in_time(is_async, name,
             scene.serve_in_background(export)
         for number in range(1, 6):
             send(peer, [*envelope, *REQUEST])
-            while len(handled) < number:
-                await (asyncio.sleep(0.001) if is_async else asyncio.to_thread(scene.subject.serve, export, for_s=0.01))
+            await scene.run_until(lambda number=number: len(handled) == number, export)
         await scene.close()
         await until(lambda: caplog.messages, "the linger period has ended")
     assert f"{name} was closed, and 1 peer(s) may miss its last messages" in caplog.text
@@ -419,13 +420,9 @@ async def forward(scene, sender, receiver, messages):
         numbers.extend(int(frame) for frame in received(receiver) if len(frame) == 6 and frame.isdigit())
         return len(numbers) + scene.dropped() == len(messages)
 
-    if scene.is_async:
-        send(sender, *messages)
-    else:
-        # The lock keeps the background thread from reading the first messages early.
-        with scene.subject._driver.socket_lock():
-            send(sender, *messages)
-            scene.subject.run(0)
+    # Otherwise the background thread could read the first messages before all are sent.
+    drain_thread.stop()
+    send(sender, *messages)
     await scene.run_until(is_done)
     return numbers
 
