@@ -143,6 +143,24 @@ async def test_an_urgent_message_does_not_wait_for_each_blocking_agent_of_its_no
 
 
 @directed
+async def test_an_urgent_message_overtakes_hundreds_of_frames_in_the_socket(mesh):
+    robot = await Robot(mesh, 2.0).start()
+    for number, payload in enumerate(moves(600)):
+        robot.send(payload, after_s=0.003 * number, ttl_ms=20_000)
+    assert await robot.calls_before_stop(1.9) == 0
+
+
+@directed
+async def test_new_messages_for_idle_blocking_agents_wait_behind_an_urgent_one(mesh):
+    agents = range(ARM, ARM + 6)
+    robot = await Robot(mesh).start(agents=agents)
+    for number, agent_id in enumerate(agents):
+        robot.send("move", to=[agent_id])
+        robot.send("move", to=[agent_id], after_s=2.0 + 0.01 * number)
+    assert await robot.calls_before_stop(2.1) == 0
+
+
+@directed
 async def test_urgent_messages_for_one_blocking_agent_do_not_starve_another(mesh):
     robot = await Robot(mesh).start(agents=(ARM, ARM + 1))
     robot.send(*moves(3), to=[ARM + 1])
@@ -179,8 +197,10 @@ async def test_calls_that_only_wait_start_together_again_after_calls_that_blocke
     await robot.start("awaits and computes")
     robot.send(*moves(2))
     robot.send(*["wait"] * 100, after_s=1.0)
+    robot.send(*["quick"] * 10, after_s=0.5)
     await asyncio.sleep(2.0)
-    assert len(robot.calls) == 102
+    assert len(robot.calls) == 112
+    assert max(robot.ages_s[2:12]) < 0.01
 
 
 # -- TTLs and deadlines ------------------------------------------------------------------------------------------------
@@ -270,6 +290,32 @@ async def test_calls_below_five_milliseconds_get_a_whole_burst(mesh):
     assert robot.payloads == moves(50)
 
 
+@directed
+async def test_a_burst_behind_one_slow_call_takes_at_most_four_windows(mesh):
+    robot = await Robot(mesh).start(is_local=True, mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    await robot.send("move", *[" " * 1_000_000] * 30)
+    await asyncio.sleep(1.0)
+    assert len(robot.calls) == 1 + 16
+
+
+@pytest.mark.parametrize("moves_first", [0, 1])
+@directed
+async def test_a_handler_that_mostly_waits_keeps_its_limit_after_a_slow_call(mesh, moves_first):
+    robot = Robot(mesh, 0.003)
+
+    async def run(message):
+        robot.work(message)
+        if message.payload != b"move at once":
+            await asyncio.sleep(1.0)
+
+    robot.run = run
+    await robot.start("computes and awaits", mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    await robot.send(*["move at once"] * moves_first, *moves(10))
+    await mesh.until(lambda: robot.node.statistics.lost_overflow == 8, 0.5)
+    await asyncio.sleep(12.0)
+    assert robot.payloads[moves_first:] == ["move 0", "move 9"]
+
+
 @pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("style", STYLES)
 @directed
@@ -315,6 +361,23 @@ async def test_messages_that_wait_only_for_their_turn_are_handled_before_a_stop(
     await asyncio.sleep(0.1)
     await (robot.node.leave() if ending == "leave" else robot.node.call(robot.agent.close))
     assert robot.payloads == moves(30)
+
+
+@directed
+async def test_a_cancelled_task_closes_its_agent_at_once(mesh):
+    robot = await Robot(mesh).start()
+
+    async def serve():
+        async with asyncio.timeout(0.5):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await robot.agent.close()
+
+    robot.send(*moves(30))
+    with pytest.raises(TimeoutError):
+        await robot.node.call(serve)
+    assert len(robot.calls) <= 4
 
 
 @directed
