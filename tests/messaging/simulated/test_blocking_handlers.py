@@ -349,6 +349,24 @@ async def test_a_blocking_subscriber_misses_no_event_beside_a_quick_one(mesh, ca
     await robot.until_called(count)
 
 
+@directed
+async def test_a_handler_that_hangs_after_a_slow_call_delays_no_other_agent(mesh):
+    robot = Robot(mesh, 2.0)
+
+    async def run(message):
+        robot.work(message)
+        if message.payload.startswith(b"hang"):
+            await asyncio.Event().wait()
+
+    robot.run = run
+    await robot.start("computes", agents=(ARM, ARM + 1), concurrency=1)
+    robot.send("move")
+    robot.send("hang", after_s=0.1)
+    robot.send(*["hang".ljust(500_000)] * 30, after_s=0.2)
+    robot.send("other", to=[ARM + 1], after_s=3.0)
+    await mesh.until(lambda: "other" in robot.payloads, 5.0)
+
+
 # -- stops -------------------------------------------------------------------------------------------------------------
 
 

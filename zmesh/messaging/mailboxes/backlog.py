@@ -319,6 +319,12 @@ class Backlog:
             if is_from_sender and not batch.is_durable and not batch.is_buffered:
                 self._buffered_bytes.buffer_batch(batch)
 
+    def buffer_link_credit(self) -> None:
+        """Buffer the messages that have kept a link's credit, which the node's other agents need."""
+        for batch in self._queue:
+            if batch.uses_link_credit and not batch.is_buffered:
+                self._buffered_bytes.buffer_batch(batch)
+
     def drop_excess(self, arriving: Batch | None = None, is_relaxed: bool = False) -> None:
         """Drop messages above the limit, lowest priority first. A relaxed limit only bounds their memory."""
         pressure = self._pressure

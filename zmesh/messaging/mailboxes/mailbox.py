@@ -862,6 +862,9 @@ class Mailbox:
         is_progress_expected = not self.is_paused if self.subscriber else (self._suspended and self.backlog)
         if self._stalled_since is None or not is_progress_expected:
             self._stalled_since = now
+        elif not self.turns.is_held:
+            # Messages that arrived after a slow call now wait for more than a turn.
+            self.backlog.buffer_link_credit()
         return now - self._stalled_since
 
     @property
