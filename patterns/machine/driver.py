@@ -19,7 +19,7 @@ from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, Requ
 from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
-from zmesh.patterns.machine.connections.read_ahead import TOO_FAR_BEHIND, ReadAhead
+from zmesh.patterns.machine.connections.read_ahead import STEP_BYTES, TOO_FAR_BEHIND, ReadAhead
 from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage
 from zmesh.patterns.machine.ineffective_options import warn_of_ineffective_options
 from zmesh.patterns.machine.protocol import (
@@ -304,14 +304,18 @@ class Driver(ABC, Generic[Item]):
     def _forward_batch(self, source: PatternSocket, read_ahead: ReadAhead) -> bool:
         """Receive one batch on a proxy's socket, and read ahead if many messages are waiting."""
         receive = self._receive
+        has_limit = read_ahead.has_limit
         left = MESSAGES_PER_BATCH
         # The first message of each step reports any that were dropped before it, and tells the size of the others.
         while left > 0 and (message := receive(source, NOBLOCK)) is not None:
             count = read_ahead.count_per_step(message)
             for _ in range(1, count):
-                if receive(source, NOBLOCK) is None:
+                if (message := receive(source, NOBLOCK)) is None:
                     read_ahead.behind_since = None
                     return False
+                # A large message is a whole step, even if it follows small ones.
+                if has_limit and sum(map(len, message)) > STEP_BYTES:
+                    break
             left -= count
             source.fill_backlog()
         if left > 0:
