@@ -414,10 +414,14 @@ def numbered(count, size_bytes):
 async def forward(scene, sender, receiver, messages):
     """Send the messages at once, and return the numbers of those that arrive."""
     numbers = []
+    is_cache = type(scene.subject).__name__.endswith("LastValueCache")
 
     def is_done():
-        # A cache sends heartbeats too.
-        numbers.extend(int(frame) for frame in received(receiver) if len(frame) == 6 and frame.isdigit())
+        # A cache sends heartbeats too, and repeats its latest message 0.1 s after a plain socket has subscribed.
+        for frame in received(receiver):
+            is_number = len(frame) == 6 and frame.isdigit()
+            if is_number and not (is_cache and numbers[-1:] == [int(frame)]):
+                numbers.append(int(frame))
         return len(numbers) + scene.dropped() == len(messages)
 
     # Otherwise the background thread could read the first messages before all are sent.
