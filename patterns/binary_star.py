@@ -26,7 +26,7 @@ from zmesh.errors import ConfigurationError
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, requests_in_turn
+from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, recount_requests, requests_in_turn
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.loss_reporter import LossReporter
@@ -151,13 +151,17 @@ class BinaryStarServer(_BinaryStarServer[Value], PollableHandle[BinaryStarReques
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
         requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
-        for request in requests:
-            if not self._machine.may_serve(request):
-                self._machine.hold_or_drop(request)
-                continue
-            with self._driver.handling(request, request.address[0]):
-                frames = handler.call(list(request.body), request.token)
-            self._driver.act(self._machine.reply, request, frames)
+        try:
+            for request in requests:
+                if not self._machine.may_serve(request):
+                    self._machine.hold_or_drop(request)
+                    continue
+                with self._driver.handling(request, request.address[0]):
+                    frames = handler.call(list(request.body), request.token)
+                self._driver.act(self._machine.reply, request, frames)
+        except BaseException:
+            recount_requests(self._driver, queue)
+            raise
 
 
 @exported_from("zmesh.patterns")

@@ -27,7 +27,7 @@ from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
 from zmesh.patterns.lazy_pirate import outcome_of
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, requests_in_turn
+from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, recount_requests, requests_in_turn
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
@@ -200,10 +200,14 @@ class FreelanceServer(_FreelanceServer[Value], PollableHandle[FreelanceRequest])
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
         requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
-        for request in requests:
-            with self._driver.handling(request, request.address[0]):
-                frames = handler.call(list(request.body))
-            self._driver.act(self._machine.reply, request, frames)
+        try:
+            for request in requests:
+                with self._driver.handling(request, request.address[0]):
+                    frames = handler.call(list(request.body))
+                self._driver.act(self._machine.reply, request, frames)
+        except BaseException:
+            recount_requests(self._driver, queue)
+            raise
 
 
 @exported_from("zmesh.patterns")

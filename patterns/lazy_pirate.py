@@ -22,6 +22,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     Progress,
     ReopenSocket,
@@ -200,10 +201,11 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
 
     def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
+        # The id comes first, so that ``cancel`` recognizes a request that Ctrl-C has interrupted here.
+        self._call_id = call_id
         self._change_state(LazyPirateEvent.REQUEST)
         self._number = (self._number + 1) % 2**32
         self._message = (*self._request_envelope(), *frames)
-        self._call_id = call_id
         self._tries_left = self._tries
         return self._begin_attempt(now)
 
@@ -252,6 +254,14 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             return []
         self._change_state(LazyPirateEvent.CANCEL)
         return [ReopenSocket(self._servers[0])]
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[list[bytes]]]:
+        """Give up the connection, on which a part of a reply may be missing, or a late reply may arrive."""
+        if self.state is LazyPirateState.IDLE:
+            self._deadline = None
+        else:
+            self._deadline = now
+        return [ReopenSocket(server) for server in self._servers if server not in damage.reopened]
 
     def _change_state(self, event: LazyPirateEvent) -> None:
         self.state = STATES.after(self.state, event)

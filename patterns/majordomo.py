@@ -14,7 +14,6 @@ import asyncio
 import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
 from typing import Any, Final, Generic
 
@@ -45,6 +44,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     Progress,
     ReportError,
     SendMessage,
@@ -253,9 +253,12 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
         """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
-        with closing(self._stream(name, codec.encode(frames))) as parts:
+        parts = self._stream(name, codec.encode(frames))
+        try:
             for part in parts:
                 yield codec.decode(part)
+        finally:
+            parts.close()  # Ctrl-C could interrupt ``contextlib.closing``.
 
     def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
         # Holding this reentrant lock for the whole reply makes other threads wait. ``_stream`` holds it only to send.
@@ -263,19 +266,29 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
             return list(self._stream(name, frames))
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
-        with self._driver.request_lock, self._driver.socket_lock():
-            if self._requesting_pid == os.getpid():
-                raise UsageError(ONE_AT_A_TIME)
-            self._driver.act(self._machine.ask, name, frames)
-            self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
-            self._requesting_pid = os.getpid()
+        has_begun = False
         try:
+            with self._driver.request_lock:
+                process_id = os.getpid()
+                if self._requesting_pid == process_id:
+                    raise UsageError(ONE_AT_A_TIME)
+                has_begun = True
+                self._requesting_pid = process_id
+                self._driver.act(self._begin_request, name, frames)
             while part := self._driver.next_stream_part():  # An empty list marks the end of the reply.
                 yield part
         finally:
-            if self._driver.is_open:
-                self._driver.act(self._machine.cancel, NO_CALL_ID)
-            self._requesting_pid = 0
+            if has_begun:
+                try:
+                    if self._driver.is_open:
+                        self._driver.act(self._machine.cancel, NO_CALL_ID)
+                finally:
+                    self._requesting_pid = 0
+
+    def _begin_request(self, now: float, name: bytes, frames: Frames) -> list[Effect[list[bytes]]]:
+        self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
+        # Ctrl-C may have interrupted the cleanup of the previous request.
+        return [*self._machine.cancel(now, NO_CALL_ID), *self._machine.ask(now, name, frames)]
 
 
 @exported_from("zmesh.patterns")
@@ -561,6 +574,9 @@ class MajordomoBrokerMachine(QueueMachine):
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         return [effect for queue in self._versions.values() for effect in queue.unsent(now, socket, frames)]
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[None]]:
+        return [effect for queue in self._versions.values() for effect in queue.interrupted(now, damage)]
 
     def handle_timeout(self, now: float) -> list[Effect[None]]:
         return [effect for queue in self._versions.values() for effect in queue.handle_timeout(now)]

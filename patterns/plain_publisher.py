@@ -13,7 +13,7 @@ from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Listener
-from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.protocol import Effect, Frames, Interruption, PatternMachine, SendMessage
 from zmesh.patterns.machine.settings import check_counts, endpoints_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
@@ -153,6 +153,10 @@ class PlainPublisherMachine(PatternMachine[None]):
     def start(self, now: float) -> list[Effect[None]]:
         self._prefixes.clear()
         return []
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[None]]:
+        """Count again if the subscribers must reconnect."""
+        return self.start(now) if damage.reopened else []
 
     def publish(self, now: float, frames: Frames) -> list[Effect[None]]:
         return [SendMessage(SUBSCRIBERS, frames)]

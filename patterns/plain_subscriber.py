@@ -3,7 +3,7 @@
 ``PlainSubscriberMachine`` buffers the messages, and does no I/O. A *driver* (``self._driver``, which ``_drive``
 creates) owns the sockets, and feeds the machine. The driver's ``next`` returns only the notification True, hence the
 type argument ``bool`` of the classes here. The subscriber then takes the message from the machine. A blocking driver
-may be shared by threads, and ``socket_lock()`` is its lock.
+may be shared by threads, and ``locked`` takes its lock.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import zmq
@@ -24,7 +25,8 @@ from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Listener, PollableHandle
-from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
+from zmesh.patterns.machine.interruptions import uninterrupted
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, Interruption, PatternMachine
 from zmesh.patterns.machine.settings import endpoints_of, options_by_endpoint, options_of, topics_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefers_ipv4
 
@@ -156,17 +158,15 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
 
     def subscribe(self, topics: bytes | Sequence[bytes]) -> None:
         """Subscribe to one or several further prefixes, at every endpoint."""
-        with self._driver.socket_lock():
-            self._subscribe(topics)
+        self._driver.locked(uninterrupted, partial(self._subscribe, topics))
 
     def add_endpoint(self, endpoint: str, *, options: Options | None = None) -> None:
         """Connect to a further publisher or, with ``bind=True``, listen at a further address.
 
         ``options``, such as that publisher's CURVE key, override the subscriber's options for this endpoint.
         """
-        with self._driver.socket_lock():
-            for address in endpoints_of(endpoint):
-                self._add_endpoint(address, options)
+        for address in endpoints_of(endpoint):
+            self._driver.locked(uninterrupted, partial(self._add_endpoint, address, options))
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield every message, until ``stop`` is called."""
@@ -255,6 +255,12 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         self.take()
         return []
 
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[bool]]:
+        """Count again, and replace any lost notification."""
+        self._unread_bytes = 0 if self.skips_messages else sum(map(held_bytes, self._unread.values()))
+        self._pending_takes = max(len(damage.unread), len(self._unread))
+        return [DeliverItem(True)] * (self._pending_takes - len(damage.unread))
+
     def _pop_oldest(self) -> Frames:
         _, frames = self._unread.popitem(last=False)
         if not self.skips_messages:
@@ -282,6 +288,12 @@ class LosslessSubscriberMachine(PlainSubscriberMachine):
         self._queue.append((socket, frames))
         self._bytes_by_socket[socket] += held_bytes(frames)
         return [DeliverItem(True)]
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[bool]]:
+        self._bytes_by_socket.clear()
+        for socket, frames in self._queue:
+            self._bytes_by_socket[socket] += held_bytes(frames)
+        return [DeliverItem(True)] * (len(self._queue) - len(damage.unread))
 
     def take(self) -> Frames:
         socket, frames = self._queue.popleft()

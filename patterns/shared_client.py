@@ -11,6 +11,7 @@ import contextvars
 import math
 import os
 import threading
+import warnings
 import weakref
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -28,8 +29,10 @@ from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_o
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.handles import AsyncHandle
+from zmesh.patterns.machine.interruptions import SIGNAL_CHECK_S, uninterrupted
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
 from zmesh.patterns.machine.protocol import (
+    NO_CALL_ID,
     ConnectionHealth,
     Effect,
     Frames,
@@ -112,8 +115,8 @@ class SharedClient(StaticGeneric[Value]):
         self._driver = AsyncDriver(self._machine, {SERVER: config}, context, type(self).__name__)
         self._is_closed = False
         # There is one lock per process id, because a forked child may inherit a lock that is held.
-        self._locks: dict[int, threading.Lock] = {}
-        self._start()
+        self._locks: dict[int, threading.RLock] = {}
+        uninterrupted(self._start)
 
     def request(self, *frames: Any) -> Value:
         """Send a request, and return the frames of the reply.
@@ -121,11 +124,14 @@ class SharedClient(StaticGeneric[Value]):
         The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
         attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
         """
-        answer = self.submit(*frames)
+        answer: _Answer[Value] = _Answer()
+        request = None
         try:
-            return answer.result()
+            request = self._submit(answer, frames)
+            return answer.wait()
         except BaseException:  # Ctrl-C also cancels the request.
-            answer.cancel()
+            if request is not None:
+                request.cancel_soon()
             raise
 
     def submit(self, *frames: Any) -> Future[Value]:
@@ -141,23 +147,40 @@ class SharedClient(StaticGeneric[Value]):
         Raises:
             UsageError: The client is closed.
         """
+        future: Future[Value] = Future()
+        # The future keeps its callbacks, and a cycle would keep the reply in memory until the next collection.
+        future.add_done_callback(partial(_cancel_if_cancelled, weakref.ref(self._submit(future, frames))))
+        return future
+
+    def _submit(self, answer: Future[Value] | _Answer[Value], frames: Sequence[Any]) -> _SubmittedRequest[Value]:
         process_id = os.getpid()
         with self._lock(process_id):
             if not self._is_closed and self._process_id != process_id:
-                self._start()
-            if self._is_closed or not self._thread.is_alive():
-                raise UsageError("this client is closed: create a new one")
-            request = _SubmittedRequest(self._loop, self._driver, self._codec)
-            self._loop.call_soon_threadsafe(request.start, self._machine, frames)
-            return request.future
+                uninterrupted(self._start)
+            if not self._is_closed and not self._loop.is_closed():
+                request = _SubmittedRequest(answer, self, self._loop, self._driver, self._codec)
+                # A signal handler can close the client even now.
+                try:
+                    self._loop.call_soon_threadsafe(request.start, self._machine, frames)
+                except RuntimeError:
+                    if not self._loop.is_closed():
+                        raise
+                if not self._is_closed:
+                    return request
+            raise UsageError("this client is closed: create a new one")
 
     def close(self) -> None:
         """Close the connection. Calls that wait for an answer raise ``UsageError``."""
         with self._lock(os.getpid()):
-            if not self._is_closed and self._thread.is_alive():
-                self._loop.call_soon_threadsafe(self._end.set)
+            self._finalizer.detach()
             self._is_closed = True
+            if self._process_id == os.getpid():
+                _end_soon(self._loop, self._end)
         self._thread.join()
+
+    def dropped(self) -> int:
+        """Return how many messages this object has dropped at a limit, or by closing. A warning tells why."""
+        return self._driver.losses.total
 
     def __enter__(self) -> Self:
         return self
@@ -165,36 +188,53 @@ class SharedClient(StaticGeneric[Value]):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _lock(self, process_id: int) -> threading.Lock:
+    def _lock(self, process_id: int) -> threading.RLock:
         """Return this process's lock, which keeps ``submit`` and ``close`` from running at the same time."""
-        return self._locks.setdefault(process_id, threading.Lock())
+        return self._locks.setdefault(process_id, threading.RLock())
 
     def _start(self) -> None:
         """Start the thread, and wait until it has opened the socket. A forked child calls this again."""
         self._end = asyncio.Event()
         opened: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=self._run, args=(opened,), name="shared-client", daemon=True)
+        # The thread must not refer to the client, or a forgotten client would never be collected.
+        arguments = (self._driver, self._end, opened)
+        self._thread = threading.Thread(target=_run, args=arguments, name="shared-client", daemon=True)
         self._thread.start()
         self._loop = opened.result()
         self._process_id = os.getpid()
+        self._finalizer = weakref.finalize(self, _end_forgotten, self._loop, self._end, self._process_id)
+        self._finalizer.atexit = False
 
-    def _run(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
-        try:
-            _check_no_running_loop()
-            with new_runner(asyncio.SelectorEventLoop) as runner:
-                runner.run(self._serve(opened))
-        except Exception as error:
-            if opened.done():
-                raise
-            opened.set_exception(error)
 
-    async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
-        await self._driver.open()
+def _run(driver: AsyncDriver[list[bytes]], end: asyncio.Event, opened: Future[asyncio.AbstractEventLoop]) -> None:
+    async def serve() -> None:
+        await driver.open()
         try:
             opened.set_result(asyncio.get_running_loop())
-            await self._end.wait()
+            await end.wait()
         finally:
-            await self._driver.close()
+            await driver.close()
+
+    try:
+        _check_no_running_loop()
+        with new_runner(asyncio.SelectorEventLoop) as runner:
+            runner.run(serve())
+    except Exception as error:
+        if opened.done():
+            raise
+        opened.set_exception(error)
+
+
+def _end_soon(loop: asyncio.AbstractEventLoop, end: asyncio.Event) -> None:
+    with suppress(RuntimeError):  # The thread has already closed its loop.
+        loop.call_soon_threadsafe(end.set)
+
+
+def _end_forgotten(loop: asyncio.AbstractEventLoop, end: asyncio.Event, process_id: int) -> None:
+    """Make the thread of a collected client close the socket. In a forked child, that thread does not exist."""
+    if process_id == os.getpid():
+        _end_soon(loop, end)
+        warnings.warn("SharedClient was never closed: use it in a `with` block", ResourceWarning, stacklevel=2)
 
 
 def _check_no_running_loop() -> None:
@@ -209,6 +249,41 @@ def _check_no_running_loop() -> None:
     )
 
 
+class _Answer(Generic[Value]):
+    """Stands in for the future of ``request``.
+
+    Ctrl-C can leave the lock of a ``Future`` held, and the client's thread would then wait for it forever.
+    """
+
+    _value: Value
+
+    def __init__(self) -> None:
+        self._error: BaseException | None = None
+        self._is_ready = threading.Lock()
+        self._is_ready.acquire()
+
+    def set_running_or_notify_cancel(self) -> bool:
+        return True
+
+    def set_result(self, value: Value) -> None:
+        self._value = value
+        self._is_ready.release()
+
+    def set_exception(self, error: BaseException) -> None:
+        self._error = error
+        self._is_ready.release()
+
+    def wait(self) -> Value:
+        while not self._is_ready.acquire(timeout=SIGNAL_CHECK_S):
+            pass
+        try:
+            if self._error is not None:
+                raise self._error
+        finally:
+            self._error = None  # Its traceback refers to this object, and a cycle would keep the client open.
+        return self._value
+
+
 class _SubmittedRequest(Generic[Value]):
     """Passes the outcome of one request from the client's thread to the user's future.
 
@@ -216,9 +291,16 @@ class _SubmittedRequest(Generic[Value]):
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, driver: AsyncDriver[list[bytes]], codec: FrameCodec[Value]
+        self,
+        future: Future[Value] | _Answer[Value],
+        client: object,
+        loop: asyncio.AbstractEventLoop,
+        driver: AsyncDriver[list[bytes]],
+        codec: FrameCodec[Value],
     ) -> None:
-        self.future: Future[Value] = Future()
+        self.future = future
+        self._client = client  # A pending request keeps a forgotten client open.
+        self._call_id = NO_CALL_ID
         self._loop = loop
         self._driver = driver
         self._codec = codec
@@ -228,16 +310,19 @@ class _SubmittedRequest(Generic[Value]):
 
     def start(self, machine: SharedClientMachine, frames: Sequence[Any]) -> None:
         try:
-            call_id = self._driver.start_call(self, machine.request, self._codec.encode(frames))
+            self._call_id = self._driver.start_call(self, machine.request, self._codec.encode(frames))
         except Exception as error:  # noqa: BLE001  # The future raises it.
             self.set_exception(error)
-        else:
-            # The future keeps its callbacks, and a cycle would keep the reply in memory until the next collection.
-            self.future.add_done_callback(partial(_cancel_soon, self._loop, weakref.ref(self), call_id))
 
-    def cancel(self, call_id: int) -> None:
-        self._finish()
-        self._driver.cancel_call(call_id)
+    def cancel_soon(self) -> None:
+        """Cancel the request on the client's thread. Any thread may call this."""
+        with suppress(RuntimeError):  # The client has been closed meanwhile.
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        if not self._is_done:
+            self._finish()
+            self._driver.cancel_call(self._call_id)
 
     def done(self) -> bool:
         return self._is_done
@@ -260,17 +345,14 @@ class _SubmittedRequest(Generic[Value]):
         if self._is_done:
             return False
         self._is_done = True
+        self._client = None
         return self.future.set_running_or_notify_cancel()
 
 
-def _cancel_soon(
-    loop: asyncio.AbstractEventLoop, reference: weakref.ref[_SubmittedRequest[Any]], call_id: int, future: Future[Any]
-) -> None:
-    """Cancel a request on the client's thread, if the user has cancelled its future."""
+def _cancel_if_cancelled(reference: weakref.ref[_SubmittedRequest[Any]], future: Future[Any]) -> None:
     request = reference()
     if request is not None and future.cancelled():
-        with suppress(RuntimeError):  # The client has been closed meanwhile.
-            loop.call_soon_threadsafe(request.cancel, call_id)
+        request.cancel_soon()
 
 
 class SharedClientMachine(PatternMachine[list[bytes]]):

@@ -19,13 +19,14 @@ import struct
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import zmq
+from msgspec import Struct
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.public import exported_from
-from zmesh.errors import UsageError
+from zmesh.errors import NetworkError, UsageError
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
@@ -34,6 +35,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     ReportError,
     SendMessage,
@@ -108,7 +110,7 @@ class AsyncSnailPublisher(_SnailPublisher, AsyncHandle[None]):
     """``SnailPublisher`` for asyncio: ``async with`` opens and closes it."""
 
 
-class TimedMessage(NamedTuple):
+class TimedMessage(Struct, frozen=True):
     """A message with the time at which its publisher sent it, by the publisher's clock."""
 
     sent_at: float
@@ -181,15 +183,20 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
         while True:
             if self._is_newest:
                 # Empty the socket first, so that newer messages replace older ones.
-                with self._driver.socket_lock():
-                    self._driver.receive_all()
+                self._driver.receive_all()
             self._machine.check_alive()
             # Only a codec can reject a message, and so make this loop wait again for the rest of the timeout.
             began = time.monotonic() if self._codec.encodes_values else 0.0
-            message = self._driver.next(timeout_s)
-            if message is None:
-                return None
-            frames = self._machine.take(time.monotonic(), message)
+            try:
+                message = self._driver.next(timeout_s)
+                if message is None:
+                    return None
+                frames = self._machine.take(time.monotonic(), message)
+            except NetworkError:
+                raise
+            except BaseException:
+                self._driver.note_interruption()  # The machine may still count a message that nobody holds.
+                raise
             if not self._codec.encodes_values:
                 return frames
             decoded = self._decode(frames)
@@ -363,6 +370,13 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         limit_mib = self.backlog_bytes(socket) / 2**20
         self._die(SnailEvent.FULL, f"more than {limit_mib:.0f} MiB were queued (`waiting` raises this limit)")
         return [ReportError(self._too_slow())]
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[TimedMessage]]:
+        """Count again. With ``newest``, replace a lost item, or its topic would never be delivered again."""
+        queued = {(message.clock, message.frames[0]) for message in damage.unread}
+        lost = [message for key, message in (self._newest or {}).items() if key not in queued]
+        self._waiting = len(damage.unread) + len(lost)
+        return [DeliverItem(message) for message in lost]
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
         """Return the frames of ``message``. With ``newest``, use the newest message of the same topic instead.

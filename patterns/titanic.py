@@ -252,13 +252,14 @@ class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
 
     def run(self, for_s: float | None = None) -> None:
         """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed."""
-        until = None if for_s is None else time.monotonic() + for_s
-        while True:
-            remaining_s = None if until is None else until - time.monotonic()
-            job = self._driver.next(remaining_s)
+        self._driver.serve(self._do_jobs, for_s)
+
+    def _do_jobs(self, until: float, is_ended: Callable[[], object]) -> None:
+        while self._driver.wait_until(lambda: bool(is_ended() or self._driver.count_unread()), until):
+            job = None if is_ended() else self._driver.next(0)
             if job is None:
                 return
-            # If Ctrl-C interrupts the operation, ``handling`` marks it as failed, so that ``run`` can be called again.
+            # If the operation raises, ``handling`` marks it as failed, so that ``run`` can be called again.
             with self._driver.handling(job):
                 status, frames = self._store.do(job)
             self._driver.act(self._machine.finish_job, job, status, frames)

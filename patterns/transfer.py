@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import enum
 import math
+import os
 import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, NamedTuple
@@ -47,6 +48,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
+TOO_MANY: Final = "%(owner)s ignored %(count)d transfer(s), because %(limit)d were in progress: raise transfers="
+ONE_AT_A_TIME: Final = "this client supports one transfer at a time: read it to the end, or use several clients"
 IDLE_S: Final = 60.0
 MAX_TRANSFERS: Final = 10_000
 # This is the largest flow control window, in chunks. The server may drop a client that asks for more chunks at once.
@@ -114,6 +117,9 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
             file.writelines(client.fetch(b"model.bin"))
     """
 
+    # This is the process id during a transfer, and otherwise 0. A boolean would stay true in a forked child.
+    _fetching_pid = 0
+
     def fetch(self, name: bytes, first: int = 0) -> Iterator[bytes]:
         """Yield the chunks of ``name`` in order, each exactly once. To resume, pass a chunk number as ``first``.
 
@@ -122,17 +128,29 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
             Refused: The server rejected the request, or could not read a chunk.
         """
         check_frames([name])
-        self._driver.act(self._machine.fetch, name, first)
+        process_id = os.getpid()
+        if self._fetching_pid == process_id:
+            raise UsageError(ONE_AT_A_TIME)
+        self._fetching_pid = process_id
         try:
+            self._driver.act(self._begin_fetch, name, first)
             while (chunk := self._driver.next_stream_part()) is not None:
                 self._driver.act(self._machine.take, chunk)
                 if chunk.body is None:
                     return
                 yield chunk.body
         finally:
-            if self._driver.is_open:
-                self._driver.discard_arrived()
-                self._driver.act(self._machine.cancel, NO_CALL_ID)
+            try:
+                if self._driver.is_open:
+                    self._driver.discard_arrived()
+                    self._driver.act(self._machine.cancel, NO_CALL_ID)
+            finally:
+                self._fetching_pid = 0
+
+    def _begin_fetch(self, now: float, name: bytes, first: int) -> list[Effect[Chunk]]:
+        # Ctrl-C may have interrupted the cleanup of the previous transfer.
+        self._driver.discard_arrived()
+        return [*self._machine.cancel(now, NO_CALL_ID), *self._machine.fetch(now, name, first)]
 
 
 @exported_from("zmesh.patterns")
@@ -384,7 +402,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
 
     def fetch(self, now: float, name: bytes, first: int) -> list[Effect[Chunk]]:
         if self.state is not TransferClientState.IDLE:
-            raise UsageError("this client supports one transfer at a time: read it to the end, or use several clients")
+            raise UsageError(ONE_AT_A_TIME)
         if not is_number(first, MAX_CHUNKS):
             raise UsageError(f"chunk numbers must be from 0 to {MAX_CHUNKS - 1}, not {first}")
         self._change_state(TransferClientEvent.FETCH)
@@ -515,8 +533,6 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         check_times(idle_s=idle_s)
         check_counts(transfers=transfers)
         self.refused = 0
-        # This counts the transfers that were ignored because too many were in progress.
-        self.dropped = 0
         self._idle_s = idle_s
         self._max_transfers = transfers
         self._transfers: dict[bytes, _Transfer] = {}  # The keys are clients, least recently used first.
@@ -532,7 +548,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         if header.kind == FETCH and len(arguments) == 2 and header.number < MAX_CHUNKS:
             self._transfers.pop(client, None)
             if len(self._transfers) >= self._max_transfers:
-                self.dropped += 1
+                self.losses.add(TOO_MANY, limit=self._max_transfers)
                 return []
             self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, arguments[0], header.number))
 

@@ -34,6 +34,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     Progress,
     ReopenSocket,
@@ -298,6 +299,10 @@ class CloneClientMachine(PatternMachine[bool]):
         Sequence numbers do not always reveal the loss: a client that replicates only a subtree sees gaps all the time.
         """
         return self._repair(now) if socket == update_socket(self._server) else []
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[bool]]:
+        """Load a new snapshot, because an update may have been lost, or applied in part."""
+        return self._reload(now)
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
         effects = self._calls.fail_overdue(now)

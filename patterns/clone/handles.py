@@ -162,16 +162,19 @@ class CloneClient(_CloneClient[Value], PollableHandle[bool]):
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
         until = self._driver.deadline_after(timeout_s)
         left_s = max(until - time.monotonic(), 0.0)
-        if not self._driver.caller_lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
-            return None
         try:
+            if not self._driver.caller_lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
+                return None
             # Several changed keys cause only one wakeup, so check for unread changes before waiting.
             while not self._machine.changed:
                 if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                     return None
             return self._take_changed()
         finally:
-            self._driver.caller_lock.release()
+            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                self._driver.caller_lock.release()
+            except RuntimeError:  # Another thread has the lock.
+                pass
 
     def _catch_up(self) -> None:
         """Apply all updates that have arrived. If some were lost, wait for the snapshot that replaces them."""

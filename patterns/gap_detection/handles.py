@@ -205,11 +205,15 @@ class NumberedSubscriber(_NumberedSubscriber[Value], PollableHandle[Published | 
 
     def _receive_newest(self, timeout_s: float | None) -> Published | None:
         until = self._driver.deadline_after(timeout_s)
-        with self._driver.socket_lock():
-            self._driver.receive_all()
-        while (queued := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
+        self._driver.receive_all()
+        taken: list[Published | Missed] = []
+
+        def take(queued: Published | Missed) -> None:
             # If a newer message of the same topic has arrived since, it replaces the queued one.
-            item = self._machine.take_newest(queued)
+            taken.append(self._machine.take_newest(queued))
+
+        while self._driver.next(max(until - time.monotonic(), 0.0), take) is not None:
+            item = taken.pop()
             decoded = self._decode(item) if self._codec.encodes_values else item
             if isinstance(decoded, Published):
                 return decoded

@@ -44,6 +44,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     Progress,
     ReopenSocket,
@@ -480,6 +481,11 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
     def take_newest(self, item: Published | Missed) -> Published | Missed:
         return self._newest.pop(item.topic, item)
 
+    def interrupted(self, now: float, damage: Interruption) -> SubscriberEffects:
+        """Replace any lost placeholder, or its topic would never be delivered again."""
+        queued = {item.topic for item in damage.unread}
+        return [DeliverItem(message) for topic, message in self._newest.items() if topic not in queued]
+
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
         """Forget the topic's newest message, so that the subscriber requests it again after reconnecting."""
         self._newest.pop(item.topic, None)
@@ -556,6 +562,13 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
         return self._origins.pop(id(item)).abandon(now, item)
+
+    def interrupted(self, now: float, damage: Interruption) -> SubscriberEffects:
+        effects: SubscriberEffects = []
+        for name, subscriber in self._subscribers.items():
+            unread = [item for item in damage.unread if self._origins[id(item)] is subscriber]
+            effects += self._translate(name, list(subscriber.interrupted(now, damage._replace(unread=unread))))
+        return effects
 
     def _translate(self, name: str, effects: SubscriberEffects) -> SubscriberEffects:
         """Redirect a subscriber's effects to its socket ``name``, and remember which items it has delivered."""

@@ -23,7 +23,7 @@ from zmesh.errors import ConfigurationError, NetworkError, PeerError, UsageError
 from zmesh.patterns.hub.events import HubEvent, PeerJoined, PeerLeft, PeerMessage, PeerSilent
 from zmesh.patterns.hub.hub_machine import NEEDS_AUTHENTICATOR, HubMachine
 from zmesh.patterns.hub.peer_machine import HUB_NAME, HubPeerMachine
-from zmesh.patterns.hub.session import MAX_NAME_BYTES, MIN_FRAME_LIMIT_BYTES, ReadMark, ReceiverFull
+from zmesh.patterns.hub.session import MAX_NAME_BYTES, MIN_FRAME_LIMIT_BYTES, ReadMark
 from zmesh.patterns.hub.two_way import LINGER_ADVICE, SOCKET, QueueLimits, TwoWayMachine, format_names
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
@@ -31,7 +31,7 @@ from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, Listener, PollableHandle
-from zmesh.patterns.machine.protocol import Frames, PatternMachine
+from zmesh.patterns.machine.protocol import Frames, PatternMachine, ReceiverFull
 from zmesh.patterns.machine.settings import Pulse, endpoints_of, is_number, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, SocketConfigs
 

@@ -37,7 +37,6 @@ from zmesh.patterns.hub.session import (
     HubGreeting,
     HubSession,
     ReadMark,
-    ReceiverFull,
 )
 from zmesh.patterns.hub.two_way import (
     DEFAULT_LIMITS,
@@ -50,7 +49,7 @@ from zmesh.patterns.hub.two_way import (
 )
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
-from zmesh.patterns.machine.protocol import Effect, Frames, Progress, SendMessage
+from zmesh.patterns.machine.protocol import Effect, Frames, Interruption, Progress, ReceiverFull, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 
 # Each frame from a bare DEALER counts this much toward the limit on unread data, in addition to its size.
@@ -348,7 +347,7 @@ class HubMachine(TwoWayMachine):
         are_counters_valid = member.session.confirm(counters)
         if not are_counters_valid:
             return self._reject()
-        del self._by_routing_id[member.routing_id]
+        self._by_routing_id.pop(member.routing_id, None)
         self._by_routing_id[routing_id] = member
         member.routing_id = routing_id
         member.heard_at = now
@@ -381,7 +380,7 @@ class HubMachine(TwoWayMachine):
     def _remove(self, member: HubMember, reason: str, *, is_closing: bool = False) -> None:
         session = member.session
         del self._by_name[session.name]
-        del self._by_routing_id[member.routing_id]
+        self._by_routing_id.pop(member.routing_id, None)
         self._blocked.pop(member, None)
         self._report_unconfirmed(session, reason, is_closing=is_closing)
         self.inbox.append(session.name, PeerLeft(session.name, session.count_pending()))
@@ -415,6 +414,18 @@ class HubMachine(TwoWayMachine):
             self._blocked[member] = None
             self._retry_at = min(self._retry_at, now + RETRY_S)
         return ()
+
+    def interrupted(self, now: float, damage: Interruption) -> Effects:
+        """Make all sessions resume on new connections, because the counts cannot tell which message is missing."""
+        effects: list[Effect[None]] = []
+        for member in self._by_name.values():
+            self._by_routing_id[member.routing_id] = member
+            if not member.is_bare:
+                effects += member.transmit([RESET])
+                self.unroutable(now, SOCKET, member.routing_id)
+        # Until its HELLO, a peer's messages are not counted, so it sends them again.
+        self._by_routing_id = {member.routing_id: member for member in self._by_name.values() if member.is_bare}
+        return effects
 
     def update_unanswered(self, now: float, routing_id: bytes, unanswered_s: float) -> None:
         """Use TCP's acknowledgements to detect the silence of a peer that sends no heartbeats."""

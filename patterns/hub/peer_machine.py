@@ -28,7 +28,6 @@ from zmesh.patterns.hub.session import (
     HubGreeting,
     HubSession,
     ReadMark,
-    ReceiverFull,
 )
 from zmesh.patterns.hub.two_way import (
     DEFAULT_LIMITS,
@@ -38,7 +37,7 @@ from zmesh.patterns.hub.two_way import (
     QueueLimits,
     TwoWayMachine,
 )
-from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket, SendMessage
+from zmesh.patterns.machine.protocol import Frames, Interruption, Progress, ReceiverFull, ReopenSocket, SendMessage
 from zmesh.patterns.machine.settings import Pulse
 
 HUB_NAME: Final = "hub"
@@ -184,6 +183,10 @@ class HubPeerMachine(TwoWayMachine):
     def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
         """Handle a send that has failed."""
         return self._reconnect(now) if self.is_connected else ()
+
+    def interrupted(self, now: float, damage: Interruption) -> Effects:
+        """Resume the session on a new connection, because the counts cannot tell which message is missing."""
+        return self._reconnect(now) if self._refusal is None else ()
 
     def progress(self, now: float, progress: Progress) -> None:
         """Count a large message that is still in transit as a sign of life."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import struct
 from collections import deque
+from itertools import repeat
 from typing import Final, NamedTuple
 
-from zmesh.patterns.machine.protocol import Frames
+from zmesh.patterns.machine.protocol import Frames, ReceiverFull
 
 # A sender waits once its receiver has this much to read. Each message counts as its size plus the overhead, so the
 # window also limits the number of messages.
@@ -49,10 +50,6 @@ class HubGreeting(NamedTuple):
     counters: bytes
     frame_limit: bytes
     name: bytes
-
-
-class ReceiverFull(Exception):
-    """Tells a sender to wait. Users never see this exception."""
 
 
 class ReadMark(NamedTuple):
@@ -131,7 +128,14 @@ class HubSession:
         """Return the frames of the queued messages for which there is credit now. Call this after ``confirm``."""
         messages: list[Frames] = []
         while self.queued and self.has_credit():
-            messages.append(self.add(self.dequeue()))
+            body = self.queued[0]
+            pending = self.count_pending()
+            try:
+                messages.append(self.add(self.dequeue()))
+            except BaseException:
+                if self.count_pending() < pending:  # Ctrl-C came between the two queues.
+                    self.enqueue(body, is_next=True)
+                raise
         if messages and not self.queued:
             # A sender that is closing should not have to wait for a heartbeat to have its last messages confirmed.
             messages.append([PING])
@@ -160,8 +164,9 @@ class HubSession:
         received, read_bytes = _COUNTERS.unpack(counters)
         if not 0 <= received - self._confirmed <= len(self.unconfirmed) or read_bytes > self._sent_bytes:
             return False
-        for _ in range(received - self._confirmed):
-            self.unconfirmed.popleft()
+        removals = map(deque.popleft, repeat(self.unconfirmed, received - self._confirmed))
+        # No signal handler can run between the next two statements, or inside the second.
         self._confirmed = received
+        deque(removals, maxlen=0)
         self._limit_bytes = read_bytes + WINDOW_BYTES
         return True

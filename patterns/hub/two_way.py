@@ -143,21 +143,24 @@ class TwoWayMachine(PatternMachine[None], ABC):
 
     def _deliver(self, now: float, session: HubSession, body: Frames, size_bytes: int) -> Effects:
         """Put a received message into the inbox, preceded by a ``ReadMark`` if one is due."""
-        session.received += 1
         total_bytes = session.received_bytes + size_bytes
         if total_bytes >= session.mark_at_bytes:
             # The memory limit is checked only when a mark is due, so it can be exceeded slightly.
             is_full = session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES
             if is_full and not self._limits.keeps_all_unread:
+                session.received += 1
                 return self.drop(now, session.name, _TOO_MANY_UNREAD)
             session.mark_at_bytes = total_bytes + CREDIT_STEP_BYTES
             self.inbox.append(session.name, ReadMark(session, total_bytes))
-        session.received_bytes = total_bytes
         name = session.name
+        message = PeerMessage(name, body)
+        # The message is counted last, so that its sender repeats it if Ctrl-C comes first.
+        session.received += 1
+        session.received_bytes = total_bytes
         if not self.inbox.takes_turns or name == self.inbox.only_name:
-            self.inbox.only_queue.append(PeerMessage(name, body))
+            self.inbox.only_queue.append(message)
         else:
-            self.inbox.append(name, PeerMessage(name, body))
+            self.inbox.append(name, message)
         return ()
 
     def _discard_unread(self) -> None:

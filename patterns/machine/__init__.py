@@ -22,6 +22,7 @@ Users hold a ``Handle``, which wraps a driver.
     sockets.py       ``SocketConfig``: options and endpoints
     ineffective_options.py  warns of socket options that do not work in a pattern
     connections/     messages in transit, faults of connections, and bounded backlogs
+    interruptions.py how the drivers survive Ctrl-C and the exceptions of other signal handlers
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``
     socket_lock.py   how the threads that call a ``BlockingDriver`` take turns and sleep

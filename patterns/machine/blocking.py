@@ -23,16 +23,18 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from types import BuiltinFunctionType
 from typing import Concatenate, Final, Generic
 
 import zmq
 
-from zmesh.errors import NetworkError, UsageError
-from zmesh.patterns.machine.connections.backlog import drain_thread
+from zmesh.errors import MessageTooLarge, NetworkError, UsageError
+from zmesh.patterns.machine.connections.backlog import BacklogOverflow, drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
-from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
+from zmesh.patterns.machine.driver import CLOSED, ORDINARY_ERRORS, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
@@ -44,7 +46,7 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
 )
-from zmesh.patterns.machine.socket_lock import Condition, SocketLock
+from zmesh.patterns.machine.socket_lock import Arguments, Condition, Result, SocketLock
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
@@ -103,14 +105,15 @@ class _IdleSockets:
                 run = self._run_machine()  # The result is None if the driver has been collected.
                 if run is not None and self._sockets:
                     run()
+            if self._lock.must_notify:
+                self._lock.notify()
         finally:
             self._lock.release()
 
     def close(self) -> None:
         drain_thread.remove(self.drain, waits=False)
-        with self._lock:
-            close_sockets(self._sockets)
-            self._lock.close()
+        self._lock.call(close_sockets, self._sockets)
+        self._lock.close()
 
 
 class BlockingDriver(Driver[Item], Generic[Item]):
@@ -119,7 +122,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     The exception is a machine with ``is_two_way``, such as a hub's, which the ``DrainThread`` runs between the calls.
 
     Several threads may call the driver, and one that waits does not delay the others. Only calls of ``ask`` run one at
-    a time. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
+    a time. Ctrl-C interrupts every method. Signal handlers may call only ``stop`` and ``close``.
 
     The constructor opens the sockets. A forked child reopens them on its first call. A driver that binds a socket
     cannot be used in a forked child.
@@ -141,7 +144,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._is_closing = False
         self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
         self._create_process_state()
-        self._open()
+        uninterrupted(self._open)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -160,7 +163,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # ``ask`` holds this lock, as does a pattern whose request takes several calls of the driver.
         self.request_lock = threading.RLock()
         # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
-        self.caller_lock = threading.Lock()
+        self.caller_lock = threading.RLock()
         # These are the ids of the ``ask`` calls in progress.
         self._pending_call_ids: dict[int, None] = {}
         # These sockets may have more messages waiting, and are read before the next sleep.
@@ -175,14 +178,18 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         drain_thread.add(self._idle_sockets.drain)
 
     def _check_open(self) -> None:
-        if self._sockets:
-            return
-        # Check again under the lock, because another thread may be reopening a socket.
-        with self._socket_lock:
-            if self._can_reopen:
-                self._open()
-            elif not self._sockets:
-                raise self._not_open_error("is closed: create a new one")
+        if not self._sockets:
+            # Check again under the lock, because another thread may be reopening a socket.
+            self._socket_lock.call(self._prepare)
+
+    def _prepare(self) -> None:
+        """Make the sockets usable after a fork or an interruption, or raise ``UsageError``. Hold the lock."""
+        if self._can_reopen:
+            uninterrupted(self._open)
+        elif not self._sockets:
+            raise self._not_open_error("is closed: create a new one")
+        if self._needs_repair:
+            self._repair()
 
     def _socket_closer(self) -> Callable[[], None]:
         return self._idle_sockets.close
@@ -204,16 +211,25 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return
         self._is_closing = True
         self.stop()
-        with self._socket_lock:
-            self._socket_lock.close()
-            if self.is_open:
-                if farewell is not None:
-                    self.act(farewell)
-                self._close_sockets()
-                self._end_context()
-            if self._wakeup is not None:
-                self._wakeup.close()
-        drain_thread.remove(self._idle_sockets.drain)
+        if self._socket_lock.is_held_by_this_thread:
+            # A signal handler has called this in the middle of another call, which must finish its step first.
+            threading.Thread(target=self.close, args=(farewell,), name="zmesh-patterns-close").start()
+            return
+        self._socket_lock.call(self._close, farewell)
+        uninterrupted(partial(drain_thread.remove, self._idle_sockets.drain))
+
+    def _close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None) -> None:
+        """Do what is left of closing. After Ctrl-C, a second call continues the work of the first."""
+        self._socket_lock.close()
+        try:
+            if self.is_open and farewell is not None:
+                self.act(farewell)
+        finally:
+            self._close_sockets()
+        if self._context is not None:
+            self._end_context()
+        if self._wakeup is not None:
+            uninterrupted(self._wakeup.close)
 
     def forget_after_fork(self) -> None:
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
@@ -239,26 +255,46 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         If the wait is interrupted, the operation is cancelled.
         """
-        with self.request_lock, self._socket_lock:
-            self._check_open()
-            call_id = self._new_call_id()
+        with self.request_lock:
+            return self._socket_lock.call(self._ask, begin, arguments, keywords)
+
+    def _ask(
+        self, begin: Callable[..., Iterable[Effect[Item]]], arguments: tuple[object, ...], keywords: dict[str, object]
+    ) -> Item:
+        if self._needs_repair or not self._sockets:
+            self._prepare()
+        if self._abandoned_call_ids:
+            self._cancel_abandoned_calls()
+        call_id = self._new_call_id()
+        try:
+            self._pending_call_ids[call_id] = None
             try:
-                self._pending_call_ids[call_id] = None
                 self.perform(begin(self._now(), call_id, *arguments, **keywords))
-                while call_id not in self._outcome_by_call_id:
-                    if self._is_closing:
-                        raise UsageError(CLOSED)
-                    self._wait(math.inf, lambda: self._is_closing or call_id in self._outcome_by_call_id)
-            except BaseException:
-                # Ctrl-C may have kept ``_wait`` from reacquiring the lock.
-                with self._socket_lock:
-                    has_finished = self._outcome_by_call_id.pop(call_id, None) is not None
-                    if not has_finished and self.is_open:
-                        self.perform(self._machine.cancel(self._now(), call_id))
+            except ORDINARY_ERRORS:
                 raise
-            finally:
-                self._pending_call_ids.pop(call_id, None)
-            return _item_or_raise(self._outcome_by_call_id.pop(call_id))
+            except BaseException:
+                self._needs_repair = True
+                raise
+            while call_id not in self._outcome_by_call_id:
+                if self._is_closing:
+                    raise UsageError(CLOSED)
+                self._wait(math.inf, lambda: self._is_closing or call_id in self._outcome_by_call_id)
+        except BaseException:
+            # If another signal prevents the cancellation, the next call makes up for it.
+            self._abandoned_call_ids.append(call_id)
+            # Ctrl-C may have kept ``_wait`` from reacquiring the lock.
+            self._socket_lock.call(self._cancel_abandoned_calls)
+            raise
+        finally:
+            self._pending_call_ids.pop(call_id, None)
+        return _item_or_raise(self._outcome_by_call_id.pop(call_id))
+
+    def _cancel_abandoned_calls(self) -> None:
+        for call_id in self._abandoned_call_ids:
+            has_finished = self._outcome_by_call_id.pop(call_id, None) is not None
+            if not has_finished and self.is_open:
+                self.act(self._machine.cancel, call_id)
+        self._abandoned_call_ids.clear()
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
         """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
@@ -266,42 +302,51 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
         """
         lock = self._socket_lock
-
         # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
         can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if can_skip_reading and self._sockets and not self.is_stopped:
-            has_lock = lock.try_acquire()
-            if has_lock:
-                try:
-                    if self._arrived:  # Another thread may have taken the item meanwhile.
-                        return self._take_next(take)
-                finally:
-                    lock.release()
-
-        self._check_open()
-        until = self.deadline_after(timeout_s)
-        with lock:
-            if self._arrived:
-                self.catch_up()
-            elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
-                self._advance_machine()
-            while not self.is_stopped:
-                if self._arrived:
+        if can_skip_reading and self._sockets and not (self.is_stopped or self._needs_repair or lock.must_notify):
+            try:
+                # Another thread may have taken the item meanwhile.
+                if lock.try_acquire() and self._arrived and not lock.must_notify:
                     return self._take_next(take)
-                if self._now() >= until:
-                    return None
-                self._wait(until, self._has_item)
-            return None
+            finally:
+                try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                    lock.release()
+                except RuntimeError:  # Another thread has the lock.
+                    pass
+        return lock.call(self._wait_for_item, timeout_s, take)
+
+    def _wait_for_item(self, timeout_s: float | None, take: Callable[[Item], object] | None) -> Item | None:
+        if self._needs_repair or not self._sockets:
+            self._prepare()
+        until = math.inf if timeout_s is None else self.deadline_after(timeout_s)
+        if self._arrived:
+            self.catch_up()
+        elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
+            self._advance_machine()
+        while not self.is_stopped:
+            if self._arrived:
+                return self._take_next(take)
+            if self._now() >= until:
+                return None
+            self._wait(until, self._has_item)
+        return None
 
     def _has_item(self) -> bool:
         return self.is_stopped or bool(self._arrived)
 
     def _take_next(self, take: Callable[[Item], object] | None) -> Item:
-        outcome = self._arrived.popleft()
-        if isinstance(outcome, ReportError):
-            raise outcome.error
-        if take is not None:
-            take(outcome.item)
+        try:
+            outcome = self._arrived.popleft()
+            if isinstance(outcome, ReportError):
+                raise outcome.error
+            if take is not None:
+                take(outcome.item)
+        except ORDINARY_ERRORS:
+            raise
+        except BaseException:
+            self._needs_repair = True
+            raise
         return outcome.item
 
     def next_stream_part(self) -> Item | None:
@@ -324,46 +369,77 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def run(self, for_s: float | None = None) -> None:
         """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
+        self.serve(lambda until, is_ended: self.locked(self._run, until, is_ended), for_s)
+
+    def serve(self, loop: Callable[[float, Condition], None], for_s: float | None) -> None:
+        """Call ``loop(until, is_ended)``, the work of a service, where no signal handler can interrupt it.
+
+        ``is_ended()`` becomes true at ``stop``, or when a handler has raised. Its exception is raised afterwards.
+        """
         self._check_open()
         until = self.deadline_after(for_s)
-        with self._socket_lock:
-            while not self.is_stopped:
-                if self._now() < until:
-                    self._wait(until, self._must_end_run)
-                else:
-                    self._advance_machine()
-                if self._arrived and self._has_error():
-                    _item_or_raise(self._arrived.popleft())
-                if self._now() >= until:
-                    return
+        # A thread takes many times as long as a poll that finds nothing.
+        if for_s == 0 and self.locked(self._is_idle):
+            return
+        is_interrupted = False
+
+        def hurry() -> None:
+            nonlocal is_interrupted
+            is_interrupted = True
+            self._socket_lock.interrupt()
+
+        work = partial(loop, until, lambda: is_interrupted or self.is_stopped)
+        if self._socket_lock.is_held_by_this_thread:
+            work()  # Another thread would wait for the lock forever.
+        else:
+            uninterrupted(work, hurry)
+
+    def _is_idle(self) -> bool:
+        now = self._now()
+        is_sample_due = now >= self._sampled_at + SAMPLE_INTERVAL_S
+        return not (self._arrived or is_sample_due or self._is_due(now) or self._is_readable())
+
+    def _run(self, until: float, is_ended: Condition) -> None:
+        def is_done() -> object:
+            return is_ended() or self._has_error()
+
+        while not is_ended():
+            if self._now() < until:
+                self._wait(until, is_done)
+            else:
+                self._advance_machine()
+            if self._arrived and self._has_error():
+                _item_or_raise(self._arrived.popleft())
+            if self._now() >= until:
+                return
 
     def _has_error(self) -> bool:
         return bool(self._arrived) and isinstance(self._arrived[0], ReportError)
-
-    def _must_end_run(self) -> bool:
-        return self.is_stopped or self._has_error()
 
     def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
         """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
 
         Other threads can use the driver meanwhile. They call ``condition`` too, so it must not change anything.
         """
-        with self.socket_lock():
-            while not self.is_stopped:
-                if condition():
-                    return True
-                if self._now() >= until:
-                    self._advance_machine()
-                    return condition()
-                self._wait(until, lambda: self.is_stopped or condition())
-            return False
+        return self._socket_lock.call(self._wait_until, condition, until)
+
+    def _wait_until(self, condition: Callable[[], bool], until: float) -> bool:
+        if self._needs_repair or not self._sockets:
+            self._prepare()
+        while not self.is_stopped:
+            if condition():
+                return True
+            if self._now() >= until:
+                self._advance_machine()
+                return condition()
+            self._wait(until, lambda: self.is_stopped or condition())
+        return False
 
     def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
         """Return the error for a call whose ``wait_until`` has returned False."""
         if self.is_stopped:
             return UsageError(f"{self._owner} was stopped or closed during the call: {reason}")
-        with self._socket_lock:
-            return super().wait_error(timeout_s, reason)
+        return self._socket_lock.call(super().wait_error, timeout_s, reason)
 
     def flush(
         self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
@@ -373,33 +449,54 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         Other threads' calls wait meanwhile, so that they cannot add messages to those that are being flushed.
         """
         until = self.deadline_after(timeout_s)
-        # A thread that has entered the lock twice keeps it while it sleeps.
-        with self._socket_lock, self._socket_lock:
+
+        def flush() -> None:
             if self.is_open and not is_done():
                 self.act(begin)
                 while not is_done() and self._now() < until:
                     self._wait(until, is_done)
 
+        lock = self._socket_lock
+        # A signal handler cannot flush in the middle of another call.
+        if not lock.is_held_by_this_thread:
+            # A thread that has taken the lock twice keeps it while it sleeps.
+            lock.call(lock.call, flush)
+
     # -- calls that do not wait ----------------------------------------------------------------------------------------
 
-    def socket_lock(self) -> SocketLock:
-        """Return the lock that gives a ``with`` block exclusive use of the driver."""
-        self._check_open()
-        return self._socket_lock
+    def locked(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+        """Call ``function`` with exclusive use of the driver."""
+
+        def call() -> Result:
+            self._prepare()
+            return function(*arguments)
+
+        return self._socket_lock.call(call)
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
         """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         lock = self._socket_lock
-        if not lock.try_acquire():
-            lock.acquire()
         try:
-            if not self._sockets:
-                self._check_open()
-            self.perform(step(time.monotonic(), *arguments, **keywords))
+            if not lock.try_acquire():
+                lock.acquire()
+            if self._needs_repair or not self._sockets:
+                self._prepare()
+            try:
+                self.perform(step(time.monotonic(), *arguments, **keywords))
+            except ORDINARY_ERRORS:
+                raise
+            except BaseException:
+                self._needs_repair = True
+                raise
+            if lock.must_notify:
+                lock.notify()
         finally:
-            lock.release()
+            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                lock.release()
+            except RuntimeError:  # Ctrl-C has ended the wait for the lock.
+                pass
 
     def send(self, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames) -> None:
         """Send a hub's message to ``peer``. This does the work of ``catch_up`` and ``act`` with fewer calls.
@@ -408,31 +505,40 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if any. perf/patterns.py measures this fast path.
         """
         lock = self._socket_lock
-        if not lock.try_acquire():
-            lock.acquire()
         try:
-            if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
-                self.catch_up()
-            frames = accept(peer, body)
-            if frames:
-                try:
-                    self._sockets[socket].send(frames)
-                except zmq.ZMQError:
-                    # Nothing was sent. The general path tries again, and handles the failure.
-                    self.perform([SendMessage(socket, frames)])
+            if not lock.try_acquire():
+                lock.acquire()
+            if self._needs_repair or not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+                self.locked(self._advance_machine)
+            try:
+                frames = accept(peer, body)
+                if frames:
+                    try:
+                        self._sockets[socket].send(frames)
+                    except zmq.ZMQError:
+                        # Nothing was sent. The general path tries again, and handles the failure.
+                        self.perform([SendMessage(socket, frames)])
+            except ORDINARY_ERRORS:
+                raise
+            except BaseException:
+                self._needs_repair = True
+                raise
+            if lock.must_notify:
+                lock.notify()
         finally:
-            lock.release()
+            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                lock.release()
+            except RuntimeError:  # Ctrl-C has ended the wait for the lock.
+                pass
 
     def catch_up(self) -> None:
         """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
         if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
-            with self.socket_lock():
-                self._advance_machine()
+            self.locked(self._advance_machine)
 
     def receive_all(self) -> bool:
         """Pass all waiting messages to the state machine, without blocking. Returns False if some are left."""
-        with self.socket_lock():
-            return super().receive_all()
+        return self.locked(super().receive_all)
 
     def count_unread(self) -> int:
         return len(self._arrived)
@@ -449,9 +555,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         The lock is released meanwhile. The wait ends early if another thread makes ``is_done()`` true.
         """
         lock = self._socket_lock
+        if self._needs_repair:
+            self._repair()
         now = self._caught_up_at = time.monotonic()
         if now >= self._sampled_at + SAMPLE_INTERVAL_S:
-            self._sample_connections(now)
+            uninterrupted(partial(self._sample_connections, now))
         deadline = self._machine.next_deadline()
         if deadline is not None and now >= deadline:
             self._advance_machine()
@@ -478,6 +586,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if not lock.has_leader:
             self._polls_until = wake_at
         for descriptor in lock.sleep(self._name_by_descriptor, max(wake_at - now, 0.0), is_done, self._has_work):
+            if self._needs_repair:  # Another thread was interrupted meanwhile.
+                return
             # Another thread or the previous message may have closed the socket.
             name = self._name_by_descriptor.get(descriptor)
             # Further messages are left for the next call, so that a user who waits for the first gets it sooner.
@@ -506,14 +616,36 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if source.read_ahead is not None:
             self._receive_batch(name)
         elif self._machine.read_ahead > 1:
-            # The machine wants small messages in batches, so also read those that are already waiting.
-            for _ in range(1, self._machine.read_ahead):
-                if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
-                    break
-                message = self._receive(source, NOBLOCK)
-            if message is None:
-                self._more_to_read.clear()
+            is_small = message and len(message[-1]) <= MAX_READ_AHEAD_BYTES
+            if is_small and not source.wants_next_message:
+                self._read_small_messages(source)
         return True
+
+    def _read_small_messages(self, source: PatternSocket) -> None:
+        """Receive those that are already waiting, for a machine that wants them in batches.
+
+        This does the work of ``_receive`` with fewer calls. perf/patterns.py measures this fast path.
+        """
+        receive = self._machine.receive
+        name = source.name
+        now = time.monotonic()
+        try:
+            for _ in range(1, self._machine.read_ahead):
+                message = source.receive(NOBLOCK)
+                effects = receive(now, name, message)
+                if effects:
+                    self.perform(effects)
+                if len(message[-1]) > MAX_READ_AHEAD_BYTES:
+                    return
+        except zmq.Again:
+            self._more_to_read.clear()
+        except (MessageTooLarge, BacklogOverflow) as error:
+            self._report_dropped(source, error)
+        except ORDINARY_ERRORS:
+            raise
+        except BaseException:
+            self._needs_repair = True
+            raise
 
     def _read_all_sockets(self) -> bool:
         """Receive a batch from each socket that has messages. After a False result, it is safe to sleep."""
@@ -529,7 +661,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _has_work(self) -> bool:
         """Whether the thread that polls the descriptors would miss a message, a deadline or a new socket."""
-        if self._polls_until == math.inf:
+        if self._polls_until == math.inf or self._needs_repair:
             return True
         deadline = self._machine.next_deadline()
         if deadline is not None and deadline < self._polls_until:
@@ -550,6 +682,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _run_between_calls(self) -> None:
         """Advance a two-way machine. The ``DrainThread`` calls this, and holds the socket lock."""
         try:
+            if self._needs_repair:
+                self._repair()
             super().receive_all()
             self._advance_machine()
         except NetworkError:
@@ -560,12 +694,15 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def fileno(self) -> int:
         """Return a file descriptor that is readable while ``next`` or ``run`` has work to do."""
-        with self.socket_lock():
-            if self._wakeup is None:
-                self._wakeup = WakeupDescriptor()
-                weakref.finalize(self, self._wakeup.close)
-                self._socket_lock.call_before_release(self._update_wakeup)
-            return self._wakeup.fileno()
+        return self.locked(self._wakeup_descriptor)
+
+    def _wakeup_descriptor(self) -> int:
+        if self._wakeup is None:
+            wakeup = WakeupDescriptor()
+            weakref.finalize(self, wakeup.close)
+            self._socket_lock.call_before_release(self._update_wakeup)
+            self._wakeup = wakeup
+        return self._wakeup.fileno()
 
     def _update_wakeup(self) -> None:
         """Make the descriptor of ``fileno`` readable if there is work now, or else as soon as there is some."""
@@ -580,7 +717,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         elif self._has_sampled_socket:
             # Wake up in time for the periodic check of the connections (see ``_wait``).
             deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
-        has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
+        has_work = self._arrived or self._needs_repair or self._machine.has_unread() or self._now() >= deadline
         if has_work or self._is_readable():
             self._wakeup.set()
         else:
@@ -589,6 +726,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     # -- hooks of the base class ---------------------------------------------------------------------------------------
 
     _now = staticmethod(time.monotonic)
+
+    def _unread_outcomes(self) -> Iterable[DeliverItem[Item] | ReportError]:
+        return self._arrived.copy()
+
+    def _uninterrupted(self, work: Callable[[], object]) -> None:
+        uninterrupted(work)
 
     def _watch(self, name: str, socket: Socket) -> None:
         # Receiving bypasses a subclass, so this does too: ``zmq.green`` would warn that it ignores the option.

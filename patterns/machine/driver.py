@@ -20,14 +20,16 @@ from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.connections.read_ahead import STEP_BYTES, TOO_FAR_BEHIND, ReadAhead
-from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage
+from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage, free_retired_frames
 from zmesh.patterns.machine.ineffective_options import warn_of_ineffective_options
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     Item,
     PatternMachine,
+    ReceiverFull,
     ReopenSocket,
     ReportError,
     SendMessage,
@@ -40,6 +42,8 @@ logger = logging.getLogger("zmesh.patterns")
 P = ParamSpec("P")
 
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
+# A step that raises one of these has changed nothing, or has ended in an orderly way. Anything else is an interruption.
+ORDINARY_ERRORS: Final = (NetworkError, ReceiverFull, zmq.ZMQError)
 # After this many messages from one socket, the driver serves other sockets and deadlines.
 MESSAGES_PER_BATCH: Final = 1000
 # ``receive_all`` stops after this long, which is enough to read a full backlog of small messages.
@@ -52,6 +56,10 @@ RECENT_S: Final = 60.0
 SAMPLE_INTERVAL_S: Final = 0.2
 # Connections are also checked before each timeout is handled. This is the minimum interval between those checks.
 MIN_SAMPLE_INTERVAL_S: Final = 0.05
+REOPENED: Final = (
+    "%s was interrupted in the middle of a message, and has reopened its socket to discard that message: its peers "
+    "miss what is sent until they have reconnected"
+)
 CLOSED: Final = "this client or server was closed while the call was in progress"
 
 OVERFLOWED: Final = (
@@ -106,7 +114,10 @@ class Driver(ABC, Generic[Item]):
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         # This is true in a forked child if a socket binds. The child must not even take the parent's unread items.
         self.belongs_to_parent = False
-        self._abandoned_call_ids: list[int] = []  # These calls were in progress at the fork.
+        # These calls were in progress at a fork or an interruption, and have not been cancelled yet.
+        self._abandoned_call_ids: list[int] = []
+        # This is true after an interruption. ``_repair`` must then run before the sockets are used.
+        self._needs_repair = False
         warn_of_ineffective_options(owner, configs.values())
 
     # -- what subclasses implement -------------------------------------------------------------------------------------
@@ -139,6 +150,14 @@ class Driver(ABC, Generic[Item]):
     def count_unread(self) -> int:
         """Return how many delivered items and errors ``next`` has not returned yet."""
 
+    @abstractmethod
+    def _unread_outcomes(self) -> Iterable[DeliverItem[Item] | ReportError]:
+        """Return the items and errors that ``next`` has not returned yet, without removing them."""
+
+    def _uninterrupted(self, work: Callable[[], object]) -> None:
+        """Call ``work``. A blocking driver does so where no signal handler runs, which an event loop cannot."""
+        work()
+
     # -- for the patterns' public classes ------------------------------------------------------------------------------
 
     @property
@@ -166,7 +185,13 @@ class Driver(ABC, Generic[Item]):
     ) -> None:
         """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         self._check_open()
-        self.perform(step(self._now(), *arguments, **keywords))
+        try:
+            self.perform(step(self._now(), *arguments, **keywords))
+        except ORDINARY_ERRORS:
+            raise
+        except BaseException:
+            self._needs_repair = True
+            raise
 
     def handling(self, item: Item, routing_id: bytes = b"") -> _HandlerCall[Item]:
         """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``.
@@ -197,7 +222,7 @@ class Driver(ABC, Generic[Item]):
         return error
 
     def add_socket(self, name: str, config: SocketConfig) -> None:
-        """Open a further socket, unless one has this name. On a blocking driver, hold ``socket_lock()``."""
+        """Open a further socket, unless one has this name. On a blocking driver, use ``locked``."""
         self._check_open()
         if name in self._configs:
             return
@@ -212,7 +237,7 @@ class Driver(ABC, Generic[Item]):
         self._configs = {**self._configs, name: config}
 
     def subscribe(self, topic: bytes) -> None:
-        """Subscribe every socket, also when it is reopened. On a blocking driver, hold ``socket_lock()``."""
+        """Subscribe every socket, also when it is reopened. On a blocking driver, use ``locked``."""
         self._check_open()
         for pattern_socket in self._sockets.values():
             pattern_socket.subscribe(topic)
@@ -236,7 +261,7 @@ class Driver(ABC, Generic[Item]):
                 elif type(effect) is DeliverItem:
                     self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
-                    self._reopen_socket(effect)
+                    self._uninterrupted(partial(self._reopen_socket, effect))
                 elif isinstance(effect, ReportError):
                     self._add_likely_cause(effect.error)
                     self._hand_over(effect)
@@ -266,12 +291,18 @@ class Driver(ABC, Generic[Item]):
         now = self._now()
         interval_s = MIN_SAMPLE_INTERVAL_S if self._is_due(now) else SAMPLE_INTERVAL_S
         if now >= self._sampled_at + interval_s:
-            self._sample_connections(now)
+            self._uninterrupted(partial(self._sample_connections, now))
         if self._is_due(now):
             if self._machine.wants_health:
                 for name, pattern_socket in self._sockets.items():
                     self._machine.update_health(name, pattern_socket.health())
-            self.perform(self._machine.handle_timeout(now))
+            try:
+                self.perform(self._machine.handle_timeout(now))
+            except ORDINARY_ERRORS:
+                raise
+            except BaseException:
+                self._needs_repair = True
+                raise
 
     def receive_all(self) -> bool:
         """Pass all waiting messages to the machine. Returns False if some are left after ``MAX_RECEIVE_ALL_S``."""
@@ -285,7 +316,7 @@ class Driver(ABC, Generic[Item]):
         return has_read_all
 
     def report_departures(self) -> None:
-        """Tell the machine now which peers have disconnected. On a blocking driver, hold ``socket_lock()``."""
+        """Tell the machine now which peers have disconnected. On a blocking driver, use ``locked``."""
         for pattern_socket in self._sockets.values():
             pattern_socket.report_departures()
 
@@ -317,7 +348,11 @@ class Driver(ABC, Generic[Item]):
                 if has_limit and sum(map(len, message)) > STEP_BYTES:
                     break
             left -= count
-            source.fill_backlog()
+            try:
+                source.fill_backlog()
+            except BaseException:
+                self._needs_repair = True
+                raise
         if left > 0:
             read_ahead.behind_since = None
             return False
@@ -338,29 +373,38 @@ class Driver(ABC, Generic[Item]):
         Returns None if no message is waiting, and an empty tuple in place of a message that was dropped.
         """
         try:
-            message = source.receive(flags)
-        except zmq.Again:
-            return None
-        except MessageTooLarge as error:
+            try:
+                message = source.receive(flags)
+            except zmq.Again:
+                return None
+            except (MessageTooLarge, BacklogOverflow) as error:
+                self._report_dropped(source, error)
+                return ()
+            # The socket judges the health of its connections by whether valid messages arrive. Telling it of every
+            # message would be slow, so it asks for one after each sample or connection event.
+            if source.wants_next_message:
+                # The message was valid unless the machine counts it as refused.
+                refused = self._machine.refused
+                effects = self._machine.receive(self._now(), source.name, message)
+                source.note_message(is_valid=self._machine.refused == refused)
+                self.perform(effects)
+            else:
+                effects = self._machine.receive(self._now(), source.name, message)
+                if effects:
+                    self.perform(effects)
+        except ORDINARY_ERRORS:
+            raise
+        except BaseException:
+            self._needs_repair = True
+            raise
+        return message
+
+    def _report_dropped(self, source: PatternSocket, error: MessageTooLarge | BacklogOverflow) -> None:
+        if isinstance(error, BacklogOverflow):
+            self._report_overflow(source.name, error)
+        else:
             source.note_message(is_valid=True)
             self._report_oversized(source.name, error)
-            return ()
-        except BacklogOverflow as overflow:
-            self._report_overflow(source.name, overflow)
-            return ()
-        # The socket judges the health of its connections by whether valid messages arrive. Telling it of every message
-        # would be slow, so it asks for one after each sample or connection event.
-        if source.wants_next_message:
-            # The message was valid unless the machine counts it as refused.
-            refused = self._machine.refused
-            effects = self._machine.receive(self._now(), source.name, message)
-            source.note_message(is_valid=self._machine.refused == refused)
-            self.perform(effects)
-        else:
-            effects = self._machine.receive(self._now(), source.name, message)
-            if effects:
-                self.perform(effects)
-        return message
 
     def _is_due(self, now: float) -> bool:
         deadline = self._machine.next_deadline()
@@ -368,11 +412,41 @@ class Driver(ABC, Generic[Item]):
 
     def _sample_connections(self, now: float) -> None:
         self._sampled_at = now
+        free_retired_frames()
         for pattern_socket in self._sockets.values():
             for progress in pattern_socket.sample():
                 self._machine.progress(now, progress)
         if self.losses.is_in_use:
             self.losses.report(now)
+
+    # -- interruptions -------------------------------------------------------------------------------------------------
+
+    def note_interruption(self) -> None:
+        """Record that an exception has interrupted a caller's own use of the state machine."""
+        self._needs_repair = True
+
+    def _repair(self) -> None:
+        """Discard the messages that an interruption has cut in two, and let the state machine recover."""
+        self._uninterrupted(self._repair_now)
+
+    def _repair_now(self) -> None:
+        torn = [name for name, pattern_socket in self._sockets.items() if pattern_socket.is_torn]
+        try:
+            for name in torn:
+                # Only closing makes ZeroMQ discard an unfinished message. It still sends the complete ones before it.
+                self._remove_socket(name).close(LINGER_MS)
+                self._open_socket(name)
+                if self._configs[name].bind:
+                    logger.warning(REOPENED, self._owner)
+        except NetworkError:
+            self._close_sockets()
+            raise
+        for pattern_socket in self._sockets.values():
+            pattern_socket.skip_partial_message()
+        if self.is_open:
+            unread = [outcome.item for outcome in self._unread_outcomes() if isinstance(outcome, DeliverItem)]
+            self.perform(self._machine.interrupted(self._now(), Interruption(torn, unread)))
+        self._needs_repair = False
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -460,6 +534,8 @@ class Driver(ABC, Generic[Item]):
             while source.can_receive and (count < MESSAGES_PER_BATCH or self._now() < until):
                 count += 1
                 try:
+                    if count == 1:
+                        source.skip_partial_message()
                     yield name, source.receive(NOBLOCK)
                 except zmq.ZMQError:  # The socket is empty, or its context has been terminated.
                     break
@@ -468,10 +544,20 @@ class Driver(ABC, Generic[Item]):
                 except BacklogOverflow as overflow:
                     self._report_overflow(name, overflow)
 
-    def _close_sockets(self) -> None:
+    def _count_unfinished(self) -> None:
         self.losses.add(UNFINISHED, self._machine.count_unfinished(self._read_unread()))
-        for name in list(self._sockets):
-            flush_and_close(self._remove_socket(name))
+
+    def _close_sockets(self) -> None:
+        self._uninterrupted(self._count_unfinished)
+        for name, pattern_socket in list(self._sockets.items()):
+            try:
+                pattern_socket.flush_for(pattern_socket.config.linger_s)
+            finally:
+                self._uninterrupted(partial(self._close_socket, name))
+
+    def _close_socket(self, name: str) -> None:
+        self._remove_socket(name).close(None)
+        free_retired_frames()
 
     def _end_context(self) -> None:
         """Release the context. Terminating a private context blocks for up to ``linger_ms`` to flush messages."""

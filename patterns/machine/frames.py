@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, cast
@@ -11,6 +12,7 @@ import zmq
 
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.patterns.machine.callers import named_routing_id
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.protocol import Frames
 
 # This is the default size limit of a frame. A received message with a larger frame is logged and dropped. For
@@ -22,6 +24,7 @@ MAX_COPIED_BYTES: Final = 64 * 1024
 # These flags are plain integers, because an expression such as ``events & POLLIN`` takes 4,000 ns with pyzmq's enums.
 EVENTS: Final = int(zmq.EVENTS)
 POLLIN: Final = int(zmq.POLLIN)
+RCVMORE: Final = int(zmq.RCVMORE)
 SRCFD: Final = int(zmq.SRCFD)
 NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
@@ -118,9 +121,22 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
 # The functions below bypass the Python wrappers of ``zmq.Socket``, which take two thirds of the time of a call.
 # They pass all arguments by position: ``send(data, flags, copy)`` and ``recv(flags, copy)``. With ``copy`` false,
 # ``recv`` returns a ``zmq.Frame``, which tells whether more frames follow.
+#
+# That is the fastest way to receive. But pyzmq runs signal handlers when it frees a ``zmq.Frame``, and discards their
+# exceptions. So the main thread receives bytes, and passes the few frames whose metadata it needs to ``_retire``.
 
 
-def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
+class TornFlag:
+    """Records that an exception has interrupted the sending of a multipart message.
+
+    The message cannot be finished, because pyzmq does not tell whether it has sent the current frame. ZeroMQ would
+    append the next message to it, so the socket must be closed.
+    """
+
+    is_torn = False
+
+
+def sender_of(socket: zmq.Socket[bytes], flag: TornFlag) -> Callable[[Frames], None]:
     """Return a function that sends a multipart message without blocking.
 
     If the message cannot be queued, the function raises ``ZMQError`` before it has sent any frame.
@@ -128,10 +144,17 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
     send: Callable[..., object] = super(zmq.Socket, socket).send
 
     def send_message(frames: Frames) -> None:
-        for frame in frames[:-1]:
-            send(frame, SNDMORE_NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
-        frame = frames[-1]
-        send(frame, NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+        try:
+            for frame in frames[:-1]:
+                send(frame, SNDMORE_NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+            frame = frames[-1]
+            send(frame, NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+        except zmq.ZMQError:
+            raise
+        except BaseException:
+            if frames[1:]:
+                flag.is_torn = True
+            raise
 
     return send_message
 
@@ -151,38 +174,62 @@ def receiver_of(
     receive: Callable[..., Any] = super(zmq.Socket, socket).recv
     if note_peer_id is not None:
         receive = partial(_receive_noting_peer_id, receive, note_peer_id)
+    if zero_copy_receive:
+        return _view_receiver_of(receive, max_frame_bytes)
+    get = super(zmq.Socket, socket).get
+    get_ident = threading.get_ident
+    # Only a ``zmq.Frame`` has the peer's id.
+    main_thread = threading.main_thread().ident if note_peer_id is None else None
 
     def receive_message(flags: int) -> list[bytes]:
-        frame = receive(flags, False)
-        data = frame.bytes
-        frames = [data]
-        # This stays 0 unless a frame is too large. Even then all frames are read, to reach the next message.
-        oversized_bytes = len(data) if len(data) > max_frame_bytes else 0
-        while frame.more:
+        if get_ident() == main_thread:
+            data = receive(flags)
+            frames = [data]
+            longest = len(data)
+            while get(RCVMORE):
+                data = receive(flags)
+                if len(data) > longest:
+                    longest = len(data)
+                frames.append(data)
+        else:
             frame = receive(flags, False)
             data = frame.bytes
-            if len(data) > max_frame_bytes:
-                oversized_bytes = len(data)
-            frames.append(data)
-        if oversized_bytes:
-            raise MessageTooLarge(_too_long(oversized_bytes, max_frame_bytes))
+            frames = [data]
+            longest = len(data)
+            while frame.more:
+                frame = receive(flags, False)
+                data = frame.bytes
+                if len(data) > longest:
+                    longest = len(data)
+                frames.append(data)
+        # All frames of an oversized message are read too, to reach the next message.
+        if longest > max_frame_bytes:
+            raise MessageTooLarge(_too_long(longest, max_frame_bytes))
         return frames
+
+    return receive_message
+
+
+def _view_receiver_of(receive: Callable[..., Any], max_frame_bytes: float) -> Callable[[int], list[bytes]]:
+    main_thread = threading.main_thread().ident
 
     def receive_with_view(flags: int) -> list[bytes]:
         received = [receive(flags, False)]
         while received[-1].more:
             received.append(receive(flags, False))
+        *others, last = received
+        is_shared = others and len(last) > MAX_COPIED_BYTES
+        if threading.get_ident() == main_thread:
+            _retire(others if is_shared else received)
         longest = max(map(len, received))
         if longest > max_frame_bytes:
             raise MessageTooLarge(_too_long(longest, max_frame_bytes))
-        *others, last = received
-        is_shared = others and len(last) > MAX_COPIED_BYTES
         return [
             *(frame.bytes for frame in others),
             cast("bytes", last.buffer.toreadonly()) if is_shared else last.bytes,
         ]
 
-    return receive_with_view if zero_copy_receive else receive_message
+    return receive_with_view
 
 
 def router_receiver_of(
@@ -193,22 +240,41 @@ def router_receiver_of(
     The driver uses those descriptors to measure the progress of large messages on each peer's connection.
     """
     receive = super(zmq.Socket, router).recv
+    get = super(zmq.Socket, router).get
+    get_ident = threading.get_ident
+    main_thread = threading.main_thread().ident
 
     def receive_message(flags: int) -> list[bytes]:
-        # A routing id is never the last frame, so it needs no ``zmq.Frame``, which takes three times as long.
+        # A routing id is never the last frame.
         routing_id = receive(flags)
-        frame = receive(flags, False)
-        if routing_id not in seen:
-            seen[routing_id] = descriptor_of(frame)
-        data = frame.bytes
-        frames = [routing_id, data]
-        longest = len(data)
-        while frame.more:
+        if get_ident() == main_thread:
+            if routing_id in seen:
+                data = receive(flags)
+            else:
+                frame = receive(flags, False)
+                _retire([frame])
+                seen[routing_id] = descriptor_of(frame)
+                data = frame.bytes
+            frames = [routing_id, data]
+            longest = len(data)
+            while get(RCVMORE):
+                data = receive(flags)
+                if len(data) > longest:
+                    longest = len(data)
+                frames.append(data)
+        else:
             frame = receive(flags, False)
+            if routing_id not in seen:
+                seen[routing_id] = descriptor_of(frame)
             data = frame.bytes
-            if len(data) > longest:
-                longest = len(data)
-            frames.append(data)
+            frames = [routing_id, data]
+            longest = len(data)
+            while frame.more:
+                frame = receive(flags, False)
+                data = frame.bytes
+                if len(data) > longest:
+                    longest = len(data)
+                frames.append(data)
         if longest > max_frame_bytes:
             raise OversizedMessage(_too_long(longest, max_frame_bytes), routing_id)
         return frames
@@ -228,9 +294,12 @@ def with_routing_id(
     With ``is_named``, the routing id carries the sender's authenticated name.
     """
     receive = super(zmq.Socket, router).recv
+    main_thread = threading.main_thread().ident
 
     def receive_message(flags: int) -> list[bytes]:
         frame = receive(flags, False)
+        if threading.get_ident() == main_thread:
+            _retire([frame])
         routing_id = named_routing_id(frame) if is_named else frame.bytes
         frames = receive_body(flags)
         frames.insert(0, routing_id)
@@ -241,10 +310,25 @@ def with_routing_id(
     return receive_message
 
 
+def only_if_readable(socket: zmq.Socket[bytes], receive: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
+    """Keep the main thread from receiving a ``zmq.Frame`` from an empty socket, which would free that frame."""
+    get: Callable[[int], Any] = super(zmq.Socket, socket).get
+    main_thread = threading.main_thread().ident
+
+    def receive_message(flags: int) -> list[bytes]:
+        if flags and threading.get_ident() == main_thread and not get(EVENTS) & POLLIN:
+            raise zmq.Again
+        return receive(flags)
+
+    return receive_message
+
+
 def _receive_noting_peer_id(
     receive: Callable[..., zmq.Frame], note_peer_id: Callable[[bytes | None], None], *arguments: object
 ) -> zmq.Frame:
     frame = receive(*arguments)
+    if threading.current_thread() is threading.main_thread():
+        _retire([frame])
     try:
         note_peer_id(str(frame.get("Identity")).encode())
     except UnicodeDecodeError:  # pyzmq can return only an id that is text.
@@ -261,3 +345,28 @@ def descriptor_of(frame: zmq.Frame) -> int:
         return int(frame.get(SRCFD))
     except zmq.ZMQError:  # An inproc connection has no descriptor.
         return -1
+
+
+# Retired frames are freed once they take this much memory, or else at a driver's next periodic check.
+_MAX_RETIRED_BYTES: Final = 4 * 1024 * 1024
+_RETIRED_OVERHEAD_BYTES: Final = 4096  # This also limits a batch to about a thousand frames.
+_retired_frames: list[zmq.Frame] = []
+_retired_bytes = 0
+
+
+def _retire(frames: list[zmq.Frame]) -> None:
+    """Keep the main thread's frames alive, so that another thread frees them."""
+    global _retired_bytes  # A process has one main thread.
+    if _retired_bytes > _MAX_RETIRED_BYTES:
+        free_retired_frames()
+    for frame in frames:
+        _retired_frames.append(frame)
+        _retired_bytes += len(frame) + _RETIRED_OVERHEAD_BYTES
+
+
+def free_retired_frames() -> None:
+    """Free the frames that the main thread has received. Any thread may call this."""
+    global _retired_bytes  # A process has one main thread.
+    if _retired_frames:
+        _retired_bytes = 0
+        uninterrupted(_retired_frames.clear)

@@ -88,6 +88,12 @@ class HandlerQueue(Generic[Request]):
         """Forget admitted requests that the caller holds."""
         self.unanswered -= count
 
+    def recount(self, unread: int) -> list[Effect[Request]]:
+        """Correct the count after an exception has ended ``serve``, perhaps with a request that nobody holds now."""
+        self._waiting = self._policy.new_queue(self._waiting)
+        self.unanswered = len(self._waiting) if self.chooses_requests else unread
+        return self.deliver_placeholders(unread) if self.chooses_requests else []
+
     def disconnected(self, client: bytes) -> None:
         self.unanswered -= self._policy.disconnected(client, [self._waiting])
 
@@ -100,10 +106,15 @@ def requests_in_turn(
 ) -> Iterator[Request]:
     """Replace ``driver.items(for_s)`` for a queue that chooses its requests."""
     for _ in driver.items(for_s):
-        with driver.socket_lock():
-            request = _take_in_turn(driver, queue)
+        request = driver.locked(_take_in_turn, driver, queue)
         if request is not None:
             yield request
+
+
+def recount_requests(driver: BlockingDriver[Request], queue: HandlerQueue[Request]) -> None:
+    """Keep a request that Ctrl-C has lost from counting against the limit forever."""
+    if driver.is_open:
+        driver.act(lambda now: queue.recount(driver.count_unread()))
 
 
 async def next_in_turn(driver: AsyncDriver[Request], queue: HandlerQueue[Request]) -> Request:

@@ -69,8 +69,11 @@ class OverloadPolicy:
         self._last_missed_number = 0
         self._missed_in_a_row = 0
 
-    def new_queue(self) -> RequestQueue[Any]:
-        return QueueByClient(self) if self.groups_by_client else QueueByArrival()
+    def new_queue(self, requests: Iterable[Any] = ()) -> RequestQueue[Any]:
+        queue: RequestQueue[Any] = QueueByClient(self) if self.groups_by_client else QueueByArrival()
+        for request in requests:
+            queue.append(request)
+        return queue
 
     def disconnected(self, client: bytes, queues: Iterable[RequestQueue[Any]]) -> int:
         """Record that a client has disconnected. Returns how many of its requests were removed from ``queues``."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Generic, NamedTuple, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from msgspec import Struct
 
@@ -70,6 +70,19 @@ class ReportError(NamedTuple):
 
 
 Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
+
+
+class Interruption(NamedTuple):
+    """The state of a driver after an exception has interrupted its work."""
+
+    # These sockets were reopened to discard an unfinished message, so their peers must reconnect.
+    reopened: Sequence[str]
+    # These delivered items still wait for the driver's ``next`` method.
+    unread: Sequence[Any]
+
+
+class ReceiverFull(Exception):
+    """Tells a sender to wait. Users never see this exception."""
 
 
 class Progress(NamedTuple):
@@ -201,6 +214,13 @@ class PatternMachine(Generic[Item]):
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         """Record that a ROUTER socket has no connection with this id. The driver then calls ``unsent``."""
 
+    def interrupted(self, now: float, damage: Interruption) -> Iterable[Effect[Item]]:
+        """Recover after an exception, such as Ctrl-C, has ended a method of this machine or the work on its effects.
+
+        An incoming message, some effects or a delivered item may be lost.
+        """
+        return ()
+
     def cancel(self, now: float, call_id: int) -> Iterable[Effect[Item]]:
         """Handle the cancellation of a call. The driver's ``next`` has ``NO_CALL_ID``."""
         return ()
@@ -238,12 +258,13 @@ class StateTable(Generic[State, Event]):
     def __init__(self, first: State, rows: Iterable[tuple[State, Event, State]]) -> None:
         self.first = first
         self.rows = tuple(rows)
-        self._next = {(before, event): after for before, event, after in self.rows}
+        # The keys are names, because hashing a member of an enum calls a Python function.
+        self._next = {(before._name_, event._name_): after for before, event, after in self.rows}
         check(len(self._next) == len(self.rows), "the state table has two transitions for the same state and event")
 
     def after(self, state: State, event: Event) -> State:
         """Return the state that follows ``state`` on ``event``. Raises ``InternalError`` if no row matches."""
-        following = self._next.get((state, event))
+        following = self._next.get((state._name_, event._name_))
         if following is None:
             raise InternalError(f"unexpected event {event} in state {state} (this is a bug in zmesh, please report it)")
         return following

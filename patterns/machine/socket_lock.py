@@ -6,21 +6,23 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar, TypeVarTuple
 
-from zmesh.base.system import wait_readable
+from zmesh.base.system import register_at_fork, wait_readable
+from zmesh.patterns.machine.interruptions import suppress_system_errors, uninterrupted
 
 _DRAIN_BYTES: Final = 4096  # One read discards up to this many wakeup bytes.
 
 Condition = Callable[[], object]
+Arguments = TypeVarTuple("Arguments")
+Result = TypeVar("Result")
 
 
 class SocketLock:
     """A reentrant lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time.
 
-    A call that waits for messages holds the lock in a ``with`` block, and calls ``sleep`` when the sockets are empty.
+    A call that waits for messages holds the lock through ``call``, and calls ``sleep`` when the sockets are empty.
     That releases the lock, like the ``wait`` of a condition variable. The first thread to sleep is the *leader*, which
     polls ZeroMQ's descriptors. Any others are *followers*, and one of them takes over when the leader's call ends.
 
@@ -28,7 +30,7 @@ class SocketLock:
     are edge-triggered, even a send can consume the signal of a message that has arrived. So each release of the lock
     tests the sleepers' conditions, and wakes those that have something to do.
 
-    A short call uses ``try_acquire`` and ``release``, and falls back to ``acquire`` if the lock is taken.
+    The lock is no context manager, because Ctrl-C can end a Python ``__exit__`` method before its first statement.
     """
 
     def __init__(self) -> None:
@@ -36,7 +38,7 @@ class SocketLock:
         # A thread holds the turnstile while it waits for the lock, so the thread that gives way cannot overtake it.
         self._turnstile = threading.RLock()
         self._waiting_threads: set[int] = set()
-        # This is the id of the thread that is inside a ``with`` block of this lock. It is 0 if no thread is.
+        # This is the id of the thread that is inside ``call``. It is 0 if no thread is.
         self._owner = 0
         self._nesting_depth = 0
         # This becomes true when a thread first gives way to another, and stays true.
@@ -47,51 +49,68 @@ class SocketLock:
         self._leader_conditions: tuple[Condition, Condition] | None = None
         # Each follower blocks on a lock of its own. Its condition is None after it has been woken.
         self._followers: dict[threading.Lock, Condition | None] = {}
+        # The leader borrows this for each sleep.
         self._interrupter: _Interrupter | None = None
+        self._is_interrupted = False
         self._is_closed = False
         self._before_release: weakref.WeakMethod[Callable[[], None]] | None = None
 
-        # ``try_acquire`` and ``release`` are six times faster than a ``with`` block, but do not set ``_owner``. Use
-        # them only for short critical sections that never call ``sleep`` or ``give_way``.
+        # A fast path may use these directly, in the way that ``call`` does, if it never sleeps or gives way.
         self.try_acquire = partial(self._lock.acquire, False)
-        # This is ``_notify_and_release`` while anybody has to be notified.
-        self.release: Callable[[], None] = self._lock.release
+        self.release = self._lock.release
+        self.must_notify = False
 
     # -- taking turns --------------------------------------------------------------------------------------------------
 
-    def __enter__(self) -> None:
-        if not self.try_acquire():
-            self.acquire()
-        self._owner = threading.get_ident()
-        self._nesting_depth += 1
-
-    def __exit__(self, *error: object) -> None:
-        if self._owner != threading.get_ident():
-            # There is nothing to release: Ctrl-C kept ``sleep`` or ``give_way`` from reacquiring the lock.
-            return
-        self._nesting_depth -= 1
-        if not self._nesting_depth:
-            self._owner = 0
-        self.release()
+    def call(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+        """Call ``function`` while holding the lock. No exception of a signal handler can leave the lock held."""
+        thread = threading.get_ident()
+        outer_depth = self._nesting_depth if self._owner == thread else 0
+        try:
+            if not self.try_acquire():
+                self.acquire()
+            self._owner = thread
+            self._nesting_depth = outer_depth + 1
+            return function(*arguments)
+        finally:
+            try:
+                if self._owner == thread:
+                    self._nesting_depth = outer_depth
+                    if not outer_depth:
+                        self._owner = 0
+                    if self.must_notify:
+                        self.notify()
+            finally:
+                try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                    self.release()
+                except RuntimeError:  # Ctrl-C has ended the wait for the lock.
+                    pass
 
     def acquire(self) -> None:
         """Ask the thread that holds the lock to give way, and wait for the lock."""
         thread = threading.get_ident()
-        self._waiting_threads.add(thread)
         try:
+            self._waiting_threads.add(thread)
             with self._turnstile:
                 self._lock.acquire()
         finally:
             self._waiting_threads.discard(thread)
 
     def give_way(self) -> None:
-        """Let a waiting thread have its turn. This does nothing inside nested ``with`` blocks."""
+        """Let a waiting thread have its turn. This does nothing inside a nested ``call``."""
         if self._waiting_threads and self._nesting_depth == 1:
             self.is_shared = True
-            self.__exit__()
+            thread = self._owner
+            self.notify()
+            self._owner = self._nesting_depth = 0
+            self.release()
             self.acquire()
-            self._owner = threading.get_ident()
+            self._owner = thread
             self._nesting_depth = 1
+
+    @property
+    def is_held_by_this_thread(self) -> bool:
+        return bool(self._lock._is_owned())  # type: ignore[attr-defined]  # ``threading.Condition`` relies on it too.
 
     @property
     def has_sleepers(self) -> bool:
@@ -111,41 +130,44 @@ class SocketLock:
         The caller's last use of each socket must have found it empty. Another thread ends the sleep if it makes
         ``is_done()`` true. It ends the leader's sleep also if it makes ``has_work()`` true. The call may return early.
 
-        Inside nested ``with`` blocks, the thread keeps the lock, and nothing ends its sleep early.
+        Inside a nested ``call``, the thread keeps the lock, and nothing ends its sleep early.
         """
         if self._nesting_depth > 1:
             return wait_readable(descriptors, timeout_s)
         if self.has_leader:
             self._follow(timeout_s, is_done)
             return ()
-        interrupter = self._interrupter
-        if interrupter is None:
-            # If the process has no descriptors left, other threads have to wait for the timeout.
-            with suppress(OSError):
-                self._interrupter = _Interrupter()
-                return ()  # The caller must check its condition again, because ``interrupt`` had no effect until now.
-            descriptors = tuple(descriptors)
-        else:
-            descriptors = (*descriptors, interrupter.descriptor)
-
         thread = self._owner
+        interrupter = None
         try:
-            self.has_leader = True
+            self.has_leader = self.must_notify = True
+            # If the process has no descriptors left, other threads have to wait for the timeout.
+            try:
+                interrupter = _idle_interrupters.pop()
+            except IndexError:
+                interrupter = _Interrupter.create()
+            self._interrupter = interrupter
+            descriptors = tuple(descriptors) if interrupter is None else (*descriptors, interrupter.descriptor)
             if self._followers:
                 self._wake_followers()
             self._leader_conditions = (is_done, has_work)
-            self.release = self._notify_and_release
             self._owner = self._nesting_depth = 0
-            self._lock.release()
-            readable = wait_readable(descriptors, timeout_s)
+            self.release()
+            readable = wait_readable(descriptors, 0.0 if self._is_interrupted else timeout_s)
+            if interrupter is not None and interrupter.descriptor in readable:
+                interrupter.clear()
         finally:
-            self._leader_conditions = None
+            self._leader_conditions = self._interrupter = None
+            self._is_interrupted = False
             try:
+                if interrupter is not None:
+                    # A late ``set`` only ends the next borrower's sleep early.
+                    _idle_interrupters.append(interrupter)
                 self._reacquire(thread)
             finally:
                 self.has_leader = False
-        if interrupter is not None and interrupter.descriptor in readable:
-            interrupter.clear()
+                if self._is_closed:
+                    _close_idle_interrupters()
         return readable
 
     def _follow(self, timeout_s: float, is_done: Condition) -> None:
@@ -154,7 +176,9 @@ class SocketLock:
         blocker.acquire()
         try:
             self._followers[blocker] = is_done
-            self.__exit__()
+            self.notify()
+            self._owner = self._nesting_depth = 0
+            self.release()
             blocker.acquire(timeout=timeout_s)
         finally:
             try:
@@ -172,34 +196,35 @@ class SocketLock:
 
     def interrupt(self) -> None:
         """End the leader's current or next sleep. Any thread or signal handler may call this, without the lock."""
-        if self._interrupter is not None:
-            self._interrupter.set()
+        self._is_interrupted = True
+        interrupter = self._interrupter
+        if interrupter is not None:
+            interrupter.set()
 
     def call_before_release(self, method: Callable[[], None]) -> None:
         """Register a bound method to be called before each release, except for the leader's. It is held weakly."""
         self._before_release = weakref.WeakMethod(method)
-        self.release = self._notify_and_release
+        self.must_notify = True
 
-    def _notify_and_release(self) -> None:
-        try:
-            # The callback comes first, because it may use the sockets too.
-            callback = None if self._before_release is None else self._before_release()
-            if callback is not None:
-                callback()
-            conditions = self._leader_conditions
-            if conditions is not None:
-                is_done, has_work = conditions
-                if is_done() or has_work():
-                    self._leader_conditions = None
-                    self.interrupt()
-            if self._followers:
-                self._wake_followers()
-            elif not self.has_leader and callback is None:
-                self.release = self._lock.release
-            if self._is_closed and not self.has_leader and self._interrupter is not None:
-                self._interrupter.close()
-        finally:
-            self._lock.release()
+    def notify(self) -> None:
+        """Wake the sleepers that have something to do. Call this before ``release``, if ``must_notify`` is true.
+
+        If Ctrl-C prevents that, the sleepers are late by at most one periodic check.
+        """
+        # The callback comes first, because it may use the sockets too.
+        callback = None if self._before_release is None else self._before_release()
+        if callback is not None:
+            callback()
+        conditions = self._leader_conditions
+        if conditions is not None:
+            is_done, has_work = conditions
+            if is_done() or has_work():
+                self._leader_conditions = None
+                self.interrupt()
+        if self._followers:
+            self._wake_followers()
+        elif not self.has_leader and callback is None:
+            self.must_notify = False
 
     def _wake_followers(self) -> None:
         """Wake the followers that are done, and one that can take over if there is no leader."""
@@ -215,9 +240,9 @@ class SocketLock:
     # -- closing -------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Free the descriptors as soon as the leader no longer polls them. The caller holds the lock."""
+        """Free the idle socket pairs, and the leader's when it wakes up. Other locks create new ones as needed."""
         self._is_closed = True
-        self.release = self._notify_and_release
+        _close_idle_interrupters()
 
     def close_after_fork(self) -> None:
         """Free a forked child's copies of the descriptors."""
@@ -237,13 +262,21 @@ class _Interrupter:
         # for the sake of signal handlers.
         self._writer_lock = threading.RLock()
 
+    @classmethod
+    def create(cls) -> _Interrupter | None:
+        """Return a new pair, or None if the process has no descriptors left."""
+        created: list[_Interrupter] = []
+        with suppress_system_errors():
+            uninterrupted(lambda: created.append(cls()))
+        return created[0] if created else None
+
     def set(self) -> None:
         # Sending fails if the pair is closed, or so full that it is readable anyway.
-        with self._writer_lock, suppress(OSError):
+        with self._writer_lock, suppress_system_errors():
             self._writer.send(b"\0")
 
     def clear(self) -> None:
-        with suppress(OSError):
+        with suppress_system_errors():
             self._reader.recv(_DRAIN_BYTES)
 
     def close(self) -> None:
@@ -254,3 +287,19 @@ class _Interrupter:
     def close_after_fork(self) -> None:
         self._writer_lock = threading.RLock()  # A thread of the parent may have held the old one.
         self.close()
+
+
+# Only a sleeping leader needs a socket pair, so all locks of the process share those that are not in use.
+_idle_interrupters: list[_Interrupter] = []
+
+
+def _close_idle_interrupters(close: Callable[[_Interrupter], None] = _Interrupter.close) -> None:
+    while True:
+        try:
+            interrupter = _idle_interrupters.pop()
+        except IndexError:
+            return
+        close(interrupter)
+
+
+register_at_fork(after_in_child=partial(_close_idle_interrupters, _Interrupter.close_after_fork))

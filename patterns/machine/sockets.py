@@ -147,8 +147,16 @@ class SocketConfig:
         is_overridden = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
         return math.inf if is_overridden else self.max_frame_bytes
 
-    def open(self, context: Context, prepare: Callable[[Socket], None] = lambda _: None) -> Socket:
-        """Create the socket, call ``prepare``, then bind and connect. Raises ``ConfigurationError`` on failure."""
+    def open(
+        self,
+        context: Context,
+        prepare: Callable[[Socket], None] = lambda _: None,
+        on_bound: Callable[[str], None] = lambda _: None,
+    ) -> Socket:
+        """Create the socket, call ``prepare``, then bind and connect. Raises ``ConfigurationError`` on failure.
+
+        ``on_bound`` gets each bound endpoint, with the port that was chosen for a wildcard.
+        """
         options = self._all_options()
         socket = _new_socket(context, self.kind)
         try:
@@ -161,6 +169,8 @@ class SocketConfig:
                 for endpoint in endpoints_of(endpoints):
                     self._choose_ip_version(socket, endpoint)
                     attach(socket, endpoint)
+                    if attach is _bind:
+                        on_bound(_with_chosen_port(socket, endpoint))
         except BaseException:
             socket.close(0)
             raise
@@ -262,6 +272,13 @@ def _bind(socket: Socket, endpoint: str) -> None:
     with claiming(socket, endpoint):
         _attach(socket.bind, endpoint)
     register_listener(socket)
+
+
+def _with_chosen_port(socket: Socket, endpoint: str) -> str:
+    if not endpoint.startswith("tcp:"):
+        return endpoint
+    _, _, port = socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")
+    return f"{endpoint.rpartition(':')[0]}:{port}"
 
 
 def _in_use(endpoint: str) -> AddressInUse:

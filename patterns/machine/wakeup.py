@@ -6,10 +6,10 @@ import math
 import socket
 import threading
 import time
-from contextlib import suppress
 from typing import Final
 
 from zmesh.base.system import wait_readable
+from zmesh.patterns.machine.interruptions import suppress_system_errors
 
 # The poll timeout is capped, because it must fit into a C integer.
 MAX_POLL_S: Final = 3600.0
@@ -42,7 +42,7 @@ class WakeupDescriptor:
 
     def set(self) -> None:
         """Make the descriptor readable."""
-        with self._lock, suppress(OSError):
+        with self._lock, suppress_system_errors():
             self._watched = _NOTHING_WATCHED
             if not self._is_set:
                 self._thread_end.send(b"\0")
@@ -50,7 +50,7 @@ class WakeupDescriptor:
 
     def clear_until(self, descriptors: tuple[int, ...], deadline: float) -> None:
         """Make the descriptor unreadable until one of ``descriptors`` is readable, or the deadline has passed."""
-        with self._lock, suppress(OSError):
+        with self._lock, suppress_system_errors():
             if self._watched != (descriptors, deadline):
                 self._watched = (descriptors, deadline)
                 self._user_end.send(b"\0")
@@ -60,7 +60,7 @@ class WakeupDescriptor:
 
     def close(self) -> None:
         self._is_closed = True
-        with suppress(OSError):
+        with suppress_system_errors():
             self._user_end.send(b"\0")
         # The garbage collector may call ``close`` on the polling thread, and a thread cannot join itself.
         if self._thread is not threading.current_thread():
@@ -74,7 +74,7 @@ class WakeupDescriptor:
             descriptors, deadline = self._watched
             wait_s = min(max(deadline - time.monotonic(), 0.0), MAX_POLL_S)
             # If another thread has just closed a socket, the resulting spurious wakeup is harmless.
-            with suppress(OSError):
+            with suppress_system_errors():
                 if own in wait_readable((own, *descriptors), wait_s):
                     # The descriptors or the deadline have changed, or ``close`` was called.
                     self._thread_end.recv(_DRAIN_BYTES)

@@ -154,11 +154,17 @@ class BlockingWorkerHandle(WorkerHandle[Value], PollableHandle[list[bytes]]):
         handler = RequestHandler(handle, self._codec, raise_errors)
         if not self._driver.is_stopped:
             self._driver.act(self._machine.resume)
-        for request in self._driver.items(for_s):
-            self._machine.has_handler_begun = True
-            with self._driver.handling(request):
-                frames = handler.call(request)
-            self._driver.act(self._machine.reply, frames)
+        try:
+            for request in self._driver.items(for_s):
+                self._machine.has_handler_begun = True
+                with self._driver.handling(request):
+                    frames = handler.call(request)
+                self._driver.act(self._machine.reply, frames)
+        except BaseException:
+            # Ctrl-C can also come just before or after the handler. The queue must then reassign the request too.
+            self._driver.discard_arrived()
+            self._driver.abandon([])
+            raise
         if self._driver.is_stopped:
             # A stopped worker never serves again, and its program may take long to close it.
             with suppress(UsageError):  # Another thread has closed the worker already.

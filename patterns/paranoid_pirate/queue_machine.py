@@ -15,6 +15,7 @@ from zmesh.patterns.machine.overload import SKIPPED, OverloadOptions, OverloadPo
 from zmesh.patterns.machine.protocol import (
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     Progress,
     SendMessage,
@@ -475,6 +476,28 @@ class WorkerQueueMachine(QueueMachine):
             return []
         is_request = frames[1:] != self._heartbeat
         return self._remove_before_attempt(now, worker) if is_request else self._remove(now, worker)
+
+    def interrupted(self, now: float, damage: Interruption) -> list[Effect[None]]:
+        """Rebuild the indexes, and disconnect the busy workers, whose requests or replies may have lost a message."""
+        for service in self._services.values():
+            service.waiting = self._overload.new_queue(service.waiting)
+            service.idle.clear()
+            service.workers = 0
+        self._waiting_count = sum(len(service.waiting) for service in self._services.values())
+        busy = []
+        for worker in self._workers.values():
+            worker.service.workers += 1
+            if worker.state is RegisteredWorkerState.IDLE and worker.request is None:
+                worker.service.idle[worker.routing_id] = worker
+            else:
+                worker.state = RegisteredWorkerState.BUSY
+                busy.append(worker)
+        effects: list[Effect[None]] = []
+        for worker in busy:
+            effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
+        for service in self._services.values():
+            effects += self._dispatch(now, service)
+        return effects
 
     def _remove_before_attempt(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         """Remove a worker that has not begun its request, if it has one. That does not count as an attempt."""

@@ -14,6 +14,7 @@ from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
+    Interruption,
     PatternMachine,
     Progress,
     ReopenSocket,
@@ -221,6 +222,16 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         disconnect = self._disconnect(now)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.FAILED)
         return [*disconnect, ReopenSocket(QUEUE, lingers=bool(disconnect))]
+
+    def interrupted(self, now: float, damage: Interruption) -> WorkerEffects:
+        """Leave the connection, on which a request or a part of a reply may be missing. The queue reassigns it."""
+        disconnect = [] if damage.reopened else self._disconnect(now)
+        effects = [*disconnect, ReopenSocket(QUEUE, lingers=bool(disconnect))]
+        if self.state is WorkerState.WORKING:
+            self.state = WORKER_STATES.after(self.state, WorkerEvent.DISMISSED)
+        elif self.state is WorkerState.IDLE:
+            effects += self.start(now)
+        return effects
 
     def resume(self, now: float) -> WorkerEffects:
         """Register with the queue again, if ``abandon`` has disconnected this worker."""

@@ -211,8 +211,8 @@ def test_a_stream_fails_instead_of_skipping_parts() -> None:
 def test_zeromq_queues_without_a_limit_so_that_no_peer_can_abort_the_process() -> None:
     driver = BlockingDriver(PatternMachine(), {"in": SocketConfig(zmq.SUB, [free_endpoint()])})
     try:
-        with driver.socket_lock():
-            assert driver.sockets["in"].get(zmq.RCVHWM) == driver.sockets["in"].get(zmq.HEARTBEAT_IVL) == 0
+        get = driver.sockets["in"].get
+        assert driver.locked(get, zmq.RCVHWM) == driver.locked(get, zmq.HEARTBEAT_IVL) == 0
     finally:
         driver.close()
 

@@ -11,9 +11,9 @@ import pytest
 from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSilent, Pulse, Refused
 from zmesh.patterns.hub.hub_machine import HubMachine
 from zmesh.patterns.hub.peer_machine import HubPeerMachine
-from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark, ReceiverFull
+from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark
 from zmesh.patterns.hub.two_way import DEFAULT_LIMITS, SOCKET, QueueLimits
-from zmesh.patterns.machine.protocol import ReopenSocket, SendMessage
+from zmesh.patterns.machine.protocol import ReceiverFull, ReopenSocket, SendMessage
 
 pytestmark = pytest.mark.computes
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -127,3 +128,22 @@ def test_errors_reach_the_thread_that_made_them() -> None:
             client.request("x")
         with pytest.raises(RequestTimeout):
             client.request(b"x")
+
+
+def test_forgotten_client_is_closed_once_no_request_is_pending() -> None:
+    with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server:
+        client = SharedClient(endpoint_of(server), timeout_s=60.0)
+        thread = client._thread
+        answer = client.submit(b"x")
+        del client
+        gc.collect()
+        request = server.recv_multipart()
+
+        def reply_and_wait() -> None:
+            server.send_multipart(request)
+            thread.join(PATIENCE_MS / 1000)
+
+        with pytest.warns(ResourceWarning, match="SharedClient was never closed"):
+            reply_and_wait()
+        assert answer.result() == [b"x"]
+        assert not thread.is_alive()

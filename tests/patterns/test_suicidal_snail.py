@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 import pytest
 import zmq
+from msgspec import structs
 
 from tests.patterns.peers import end, endpoint_of, raw_socket, start
 from tests.patterns.simulated import PatternProcess
@@ -208,7 +209,7 @@ class TrustsClocks(SnailSubscriberMachine):
 
     def receive(self, now: float, socket: str, frames: Any) -> list[Any]:
         delivered = [effect.item for effect in super().receive(now, socket, frames) if isinstance(effect, DeliverItem)]
-        return [DeliverItem(news._replace(clock=SameClock())) for news in delivered]
+        return [DeliverItem(structs.replace(news, clock=SameClock())) for news in delivered]
 
 
 class JudgesAtOnce(SnailSubscriberMachine):
@@ -216,7 +217,7 @@ class JudgesAtOnce(SnailSubscriberMachine):
 
     def receive(self, now: float, socket: str, frames: Any) -> list[Any]:
         delivered = [effect.item for effect in super().receive(now, socket, frames) if isinstance(effect, DeliverItem)]
-        return [DeliverItem(news._replace(clock=copy.copy(news.clock))) for news in delivered]
+        return [DeliverItem(structs.replace(news, clock=copy.copy(news.clock))) for news in delivered]
 
 
 @pytest.mark.ablation

@@ -156,7 +156,7 @@ def test_idle_clients_are_forgotten() -> None:
     fetch = [bytes.fromhex("01 00000001 0000000000000000"), b"film", bytes(16)]
     assert server.receive(0.0, CLIENTS, [b"A", *fetch]) == []
     assert server.receive(0.0, CLIENTS, [b"B", *fetch]) == []
-    assert server.dropped == 1
+    assert server.losses.total == 1
     assert server.next_deadline() == 10.0
     server.handle_timeout(10.0)
     assert server.next_deadline() is None

@@ -63,7 +63,7 @@ class Scene:
         self.threads = threads
         self.machine = Inbox()
         self.driver = BlockingDriver(self.machine, {"in": SocketConfig(zmq.DEALER, ["inproc://peer"])}, context)
-        self._lock = self.driver.socket_lock()
+        self._lock = self.driver._socket_lock
 
     def asleep(self, call: Callable[..., Any], *arguments: object) -> Future[Any]:
         """Start a call on another thread, and return once some thread polls the sockets."""
@@ -133,8 +133,7 @@ def test_sleeper_follows_what_another_thread_changes(scene: Scene) -> None:
         assert received.result(PATIENCE_S) == b"alarm"
 
     received = scene.asleep(driver.next)
-    with driver.socket_lock():
-        driver.add_socket("other", SocketConfig(zmq.PULL, bind=["inproc://other"]))
+    driver.locked(driver.add_socket, "other", SocketConfig(zmq.PULL, bind=["inproc://other"]))
     with raw_socket(zmq.PUSH, connect="inproc://other", context=scene.context) as other:
         other.send(b"other")
         assert received.result(PATIENCE_S) == b"other"
@@ -221,6 +220,17 @@ def test_process_without_free_descriptors_still_waits(scene: Scene, monkeypatch:
     received = scene.asleep(scene.driver.next)
     scene.driver.stop()
     assert received.result(PATIENCE_S) is None
+
+
+def test_objects_that_sleep_in_turn_share_one_socket_pair(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    pairs: list[tuple[socket.socket, socket.socket]] = []
+    create_pair = socket.socketpair
+    monkeypatch.setattr(socket, "socketpair", lambda: pairs.append(create_pair()) or pairs[-1])
+    with closing(BlockingDriver(Inbox(), {"in": SocketConfig(zmq.PULL, ["inproc://none"])}, scene.context)) as other:
+        for driver in (scene.driver, other, scene.driver):
+            driver.next(0.01)
+    assert len(pairs) <= 1
+    assert all(end.fileno() == -1 for pair in pairs for end in pair)
 
 
 def test_thread_that_never_has_to_sleep_gives_way(scene: Scene) -> None:

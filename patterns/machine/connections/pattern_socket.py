@@ -18,7 +18,7 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.system import reports_unanswered_probes
-from zmesh.errors import MessageTooLarge
+from zmesh.errors import AddressInUse, MessageTooLarge
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.departures import DepartureTracker
 from zmesh.patterns.machine.connections.linger import LingerWatch
@@ -33,8 +33,12 @@ from zmesh.patterns.machine.connections.traffic import PeerMeters
 from zmesh.patterns.machine.frames import (
     EVENTS,
     MAX_FRAME_BYTES,
+    NOBLOCK,
     POLLIN,
+    RCVMORE,
     OversizedMessage,
+    TornFlag,
+    only_if_readable,
     receiver_of,
     router_receiver_of,
     sender_of,
@@ -48,6 +52,9 @@ QUEUE_FULL: Final = (
     "%(owner)s dropped at least %(count)d message(s), because a receiver was too slow and its queue was full: raise "
     "%(option)s"
 )
+# A socket that replaces a torn one tries for this long to bind its addresses.
+REBIND_S: Final = 5.0
+REBIND_INTERVAL_S: Final = 0.002
 
 
 class PatternSocket:
@@ -77,6 +84,9 @@ class PatternSocket:
         # flag is set: from each connection event or sample until the next valid message.
         self.wants_next_message = True
         self._has_message_since_sample = False
+        self._torn_flag = TornFlag()
+        # These have the chosen ports instead of wildcards, so that the peers find a socket that replaces a torn one.
+        self._bound_endpoints: list[str] = []
         self._machine = machine
         options = config.options or {}
         # Each endpoint that the socket connects to has a status. A status has a ``meter`` only while its connection is
@@ -114,12 +124,21 @@ class PatternSocket:
 
     def open(self, context: Context) -> None:
         """Create the ZeroMQ socket, and set up ``send`` and ``receive``."""
-        try:
-            self.socket = self.config.open(context, self._attach_monitor)
-        except BaseException:
-            self._close_monitor()
-            raise
+        # ZeroMQ frees the addresses of a closed socket in the background.
+        until = time.monotonic() + REBIND_S if self.is_torn else 0.0
+        config = replace(self.config, bind=self._bound_endpoints) if self.is_torn else self.config
+        while True:
+            try:
+                self._bound_endpoints = []
+                self.socket = config.open(context, self._attach_monitor, self._bound_endpoints.append)
+                break
+            except BaseException as error:
+                self._close_monitor()
+                if not isinstance(error, AddressInUse) or time.monotonic() >= until:
+                    raise
+            time.sleep(REBIND_INTERVAL_S)
 
+        self._torn_flag = TornFlag()
         self._prepare_sending()
         self._prepare_receiving()
 
@@ -156,7 +175,7 @@ class PatternSocket:
             socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
 
     def _prepare_sending(self) -> None:
-        self._send_to_socket = sender_of(self.socket)
+        self._send_to_socket = sender_of(self.socket, self._torn_flag)
         # A user who sets ``SNDHWM`` has chosen the limit of the subscribers' queues.
         if self.config.limits_subscriber_queues and zmq.SNDHWM not in (self.config.options or {}):
             queues = SubscriberQueues(self.socket, self._send_to_socket, self.read_events, self._machine)
@@ -208,12 +227,13 @@ class PatternSocket:
         is_named = config.puts_names_in_routing_ids and config.authenticates
         needs_sender = is_named or recent_senders is not None
         if not needs_sender:
-            return receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
+            receive = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
+            return only_if_readable(self.socket, receive) if config.zero_copy_receive else receive
         if recent_senders is not None and not is_named and not config.zero_copy_receive:
             # This one function does the work of the two below, for the common case.
             return router_receiver_of(self.socket, config.frame_limit_bytes, recent_senders)
         receive = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
-        return with_routing_id(self.socket, receive, recent_senders, is_named=is_named)
+        return only_if_readable(self.socket, with_routing_id(self.socket, receive, recent_senders, is_named=is_named))
 
     def subscribe(self, topic: bytes) -> None:
         self.socket.set(zmq.SUBSCRIBE, topic)
@@ -407,7 +427,7 @@ class PatternSocket:
 
     def flush_for(self, timeout_s: float) -> None:
         """Block until ZeroMQ has taken the buffered messages, for at most ``timeout_s``."""
-        if self._send_buffer is not None:
+        if self._send_buffer is not None and not self.is_torn:
             # Sending fails if the context has been terminated.
             with suppress(zmq.ZMQError):
                 self._send_buffer.flush_for(timeout_s)
@@ -436,7 +456,8 @@ class PatternSocket:
         """Receive a message, tell the machine its sender's routing id, and switch to the faster function."""
         config = self.config
         meet_peer = partial(self._machine.meet_peer, self.name)
-        message = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive, meet_peer)(flags)
+        receive = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive, meet_peer)
+        message = only_if_readable(self.socket, receive)(flags)
         self.receive = self._receive_from_socket = self._new_receiver(None)
         return message
 
@@ -448,6 +469,19 @@ class PatternSocket:
             raise zmq.Again
         return self._receive_from_socket(flags)
 
+    # -- after an interruption -----------------------------------------------------------------------------------------
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether a message was sent in part. The socket must then be reopened before it sends again."""
+        return self._torn_flag.is_torn
+
+    def skip_partial_message(self) -> None:
+        """Discard the rest of a message that was received in part."""
+        # A subclass of ``zmq.asyncio`` would return a future.
+        while self.socket.get(RCVMORE):
+            zmq.Socket.recv(self.socket, NOBLOCK)
+
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 
     def is_readable(self) -> bool:
@@ -456,6 +490,9 @@ class PatternSocket:
 
     def drain(self) -> bool:
         """Move the socket's waiting messages to the backlog, for ``receive``. Return whether the backlog has any."""
+        if self.is_torn:
+            return False
+        self.skip_partial_message()
         self._maintain_connections()
         if self._backlog is None:
             return False

@@ -7,6 +7,7 @@ still moving. This works with any peer, and needs no change to any protocol.
 
 from __future__ import annotations
 
+import _socket
 import socket
 import struct
 from collections.abc import Collection, Iterator, Mapping
@@ -14,6 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.base.system import TcpCounters, duplicate_socket, tcp_counters
+from zmesh.patterns.machine.interruptions import suppress_system_errors
 from zmesh.patterns.machine.protocol import Progress
 
 # A large message is assumed to be in transit if at least this many bytes move between two samples. The threshold is
@@ -52,34 +54,30 @@ class TrafficMeter:
 
     def read(self) -> TcpCounters | None:
         """Return the kernel's counters, or None if the connection has ended or the system has no counters."""
-        try:
-            # Wrap ZeroMQ's descriptor without copying it. ``detach`` below keeps the wrapper from closing it.
-            borrowed = socket.SocketType(fileno=self._descriptor)
-        except (OSError, ValueError):
-            return None
-        try:
-            return tcp_counters(borrowed) if self._is_same_connection(borrowed) else None
-        except OSError:
-            return None
-        finally:
-            borrowed.detach()
+        _, counters = self._inspect()
+        return counters
 
     def is_open(self) -> bool:
         """Whether neither side has closed the connection. For ipc, and without counters, only this side is known."""
+        is_same_connection, counters = self._inspect()
+        # ZeroMQ notices the peer's close later than the kernel, and not at all while it has stopped reading.
+        return is_same_connection and not (counters and counters.has_hung_up)
+
+    def _inspect(self) -> tuple[bool, TcpCounters | None]:
+        """Return whether the descriptor still belongs to the connection, and if so, its counters."""
+        # A wrapper that is dropped before ``detach`` closes ZeroMQ's descriptor, and ZeroMQ then aborts the process.
+        # Ctrl-C can drop the result of a call, so the wrapper gets the descriptor only inside the ``try`` block.
+        borrowed = _socket.socket.__new__(_socket.socket)
         try:
-            borrowed = socket.SocketType(fileno=self._descriptor)
-        except (OSError, ValueError):
-            return False
-        try:
-            # ZeroMQ notices the peer's close later than the kernel, and not at all while it has stopped reading.
-            counters = tcp_counters(borrowed)
-            return self._is_same_connection(borrowed) and not (counters and counters.has_hung_up)
-        except OSError:
-            return False
+            with suppress_system_errors(), suppress(ValueError):
+                _socket.socket.__init__(borrowed, fileno=self._descriptor)
+                if self._is_same_connection(borrowed):
+                    return True, tcp_counters(borrowed)
+            return False, None
         finally:
             borrowed.detach()
 
-    def _is_same_connection(self, borrowed: socket.SocketType) -> bool:
+    def _is_same_connection(self, borrowed: _socket.socket) -> bool:
         peer_address = borrowed.getpeername()
         if self._peer_address is None:
             self._peer_address = peer_address

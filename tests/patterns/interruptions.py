@@ -1,0 +1,83 @@
+"""Raises an exception at each point of a call at which Python could run a signal handler."""
+
+from __future__ import annotations
+
+import dis
+import gc
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from zmesh import patterns
+
+# A loop is interrupted in each of its first rounds, such as at each frame of a message.
+MAX_VISITS = 3
+PACKAGE = os.path.dirname(patterns.__file__)
+
+
+class CtrlC(BaseException):
+    """Stands for ``KeyboardInterrupt``, which would end pytest."""
+
+
+class _Interrupter:
+    """A profile function that raises at the first point which no earlier call has reached."""
+
+    def __init__(self, error: type[BaseException]) -> None:
+        self._error = error
+        self._done: set[object] = set()
+        self._visits: Counter[object] = Counter()
+        self.point: str | None = None
+
+    def arm(self) -> None:
+        self._visits.clear()
+        self.point = None
+        sys.setprofile(self._observe)
+
+    def _observe(self, frame: FrameType, event: str, argument: Any) -> None:
+        code = frame.f_code
+        # A generator that is being closed runs no handler before its ``finally`` block.
+        is_start = event == "call" and dis.opname[code.co_code[frame.f_lasti]] == "RESUME"
+        if not (is_start or event == "c_return") or not self._is_in_scope(frame):
+            return
+        caller = frame.f_back
+        place = (code, frame.f_lasti, caller and (caller.f_code, caller.f_lasti))
+        self._visits[place] = visit = min(self._visits[place] + 1, MAX_VISITS)
+        if (place, visit) not in self._done:
+            self._done.add((place, visit))
+            self.point = f"{code.co_filename}:{frame.f_lineno} ({event} {visit} in {code.co_name})"
+            raise self._error
+
+    def _is_in_scope(self, frame: FrameType | None) -> bool:
+        is_within = False
+        while frame is not None:
+            # Python discards the exceptions of finalizers and of weak references' callbacks.
+            if frame.f_code.co_name in ("__del__", "_remove", "remove") or "weakref" in frame.f_code.co_filename:
+                return False
+            is_within = is_within or frame.f_code.co_filename.startswith(PACKAGE)
+            frame = frame.f_back
+        return is_within
+
+
+def at_each_point(call: Callable[[], object], error: type[BaseException] = CtrlC) -> Iterator[str]:
+    """Interrupt ``call`` again and again, each time at a new point, and yield that point's description afterwards.
+
+    Only the points during a call into ``zmesh.patterns`` count.
+    """
+    interrupter = _Interrupter(error)
+    while True:
+        try:
+            gc.disable()  # Python would discard an exception in the finalizer of another test's garbage.
+            interrupter.arm()
+            call()
+        except error:
+            assert interrupter.point is not None
+        else:
+            assert interrupter.point is None, f"the exception was swallowed at {interrupter.point}"
+            return
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+        yield interrupter.point

@@ -1,0 +1,516 @@
+"""Ctrl-C, or another signal handler's exception, at every point of a call. See ``interruptions.py``."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+import zmq
+
+from tests.patterns.interruptions import CtrlC, at_each_point
+from tests.patterns.peers import endpoint_of, free_endpoint_of_four, on_event_loop, raw_socket
+from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S
+from zmesh import patterns
+from zmesh.patterns import PeerMessage, UsageError
+from zmesh.patterns.machine.connections.traffic import TrafficMeter
+
+# An interruption can drop the last reference to a socket pair that was about to be used.
+pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
+
+EAGER = {zmq.RECONNECT_IVL: 1, zmq.RECONNECT_IVL_MAX: 0, zmq.LINGER: 0}
+PATIENT = {"timeout_s": PATIENCE_S, "options": EAGER}
+BRISK = patterns.Pulse(0.01, PATIENCE_S)
+
+
+def echo(frames: list[bytes]) -> list[bytes]:
+    return frames
+
+
+class Scene:
+    """The objects of one test. Those beside the interrupted object run on threads, where no signal handler runs."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        self.directory = directory
+        self._stack = stack
+        self.threads = stack.enter_context(ThreadPoolExecutor(4))
+        self._numbers = itertools.count()
+
+    def open(self, made: Any) -> Any:
+        return self._stack.enter_context(made)
+
+    def start(self, made: Any, *handler: Callable[..., Any]) -> Any:
+        self.open(made)
+        running = self.threads.submit(made.serve if handler else made.run, *handler)
+        self._stack.callback(running.result, PATIENCE_S)
+        self._stack.callback(made.stop)
+        return made
+
+    def message(self) -> list[bytes]:
+        """Return a new message of three frames."""
+        number = next(self._numbers)
+        return [b"a%d" % number, b"b%d" % number, b"c%d" % number]
+
+    def sweep(self, interrupted: Any, call: Callable[[], object], check: Callable[[], object] | None = None) -> None:
+        """Interrupt ``call`` at each point. Afterwards, the lock must be free, and ``check`` or ``call`` must work."""
+        (check or call)()
+        count = 0
+        for point in at_each_point(call):
+            count += 1
+            try:
+                if hasattr(interrupted._driver, "locked"):
+                    self.threads.submit(interrupted._driver.locked, int).result(PATIENCE_S)
+                (check or call)()
+            except BaseException as error:
+                error.add_note(f"after an interruption at {point}")
+                raise
+        assert count > 5
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Iterator[Scene]:
+    with ExitStack() as stack:
+        yield Scene(stack, tmp_path)
+
+
+def is_whole(frames: list[bytes]) -> bool:
+    number = frames[0][1:]
+    return frames == [b"a" + number, b"b" + number, b"c" + number]
+
+
+def repeat_until(attempt: Callable[[], object]) -> None:
+    until = time.monotonic() + PATIENCE_S
+    while not attempt():
+        assert time.monotonic() < until
+
+
+# -- clients -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["LazyPirateClient", "FreelanceClient", "SharedClient"])
+@pytest.mark.sweep
+def test_client_works_after_an_interruption_and_sends_only_whole_requests(scene: Scene, kind: str) -> None:
+    handled: list[list[bytes]] = []
+    server = scene.start(patterns.FreelanceServer(ANYWHERE), lambda frames: handled.append(frames) or frames)
+    client = scene.open(getattr(patterns, kind)(server.endpoint(), **PATIENT))
+
+    def request() -> None:
+        message = scene.message()
+        assert client.request(*message) == message
+
+    scene.sweep(client, request)
+    assert all(map(is_whole, handled))
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.sweep
+def test_majordomo_client_works_after_an_interruption(scene: Scene, is_streamed: bool) -> None:
+    broker = scene.start(patterns.MajordomoBroker(ANYWHERE, pulse=CALM))
+    scene.start(patterns.MajordomoWorker(broker.endpoint(), "echo", pulse=CALM), echo)
+    client = scene.open(patterns.MajordomoClient(broker.endpoint(), **PATIENT))
+
+    def request() -> None:
+        message = scene.message()
+        parts = list(client.stream("echo", *message)) if is_streamed else [client.request("echo", *message)]
+        assert parts == [message]
+
+    scene.sweep(client, request)
+
+
+@pytest.mark.slow
+def test_transfer_client_works_after_an_interruption(scene: Scene) -> None:
+    server = scene.start(patterns.TransferServer(ANYWHERE), lambda name, number: name if number < 2 else None)
+    client = scene.open(patterns.TransferClient(server.endpoint(), **PATIENT))
+
+    def fetch() -> None:
+        name = scene.message()[0]
+        assert list(client.fetch(name)) == [name, name]
+
+    scene.sweep(client, fetch)
+
+
+@pytest.mark.slow
+def test_clone_client_is_current_after_an_interruption(scene: Scene) -> None:
+    endpoint = free_endpoint_of_four()
+    scene.start(patterns.CloneServer(endpoint, pulse=CALM))
+    client = scene.open(patterns.CloneClient(endpoint, pulse=CALM, **PATIENT))
+    other = scene.open(patterns.CloneClient(endpoint, pulse=CALM, **PATIENT))
+    latest = [b""]
+
+    def change() -> None:
+        latest[0] = scene.message()[0]
+        scene.threads.submit(other.set, b"theirs", latest[0]).result(PATIENCE_S)
+        client.set(b"own", latest[0])
+        client.receive(0)
+
+    def check() -> None:
+        client.set(b"own", b"checked")
+        assert client.get(b"theirs") == (latest[0] or None)
+        assert not client._driver.caller_lock._is_owned()
+
+    scene.sweep(client, change, check)
+
+
+@pytest.mark.slow
+def test_pipeline_works_after_an_interruption(scene: Scene) -> None:
+    pulse = patterns.Pulse(0.01, 0.05)  # A worker that was dropped returns after the silence.
+    pipeline = scene.open(patterns.Pipeline(ANYWHERE, pulse=pulse, tries=1000))
+    scene.start(patterns.ParanoidPirateWorker(pipeline.endpoint(), pulse=pulse, options=EAGER), echo)
+
+    def run() -> None:
+        tasks = [scene.message(), scene.message()]
+        assert sorted(pipeline.results(tasks)) == sorted(zip(tasks, tasks, strict=True))
+
+    scene.sweep(pipeline, run)
+
+
+# -- servers -----------------------------------------------------------------------------------------------------------
+
+
+def sweep_server(
+    scene: Scene, server: Any, serve: Callable[[], object], endpoint: str, request: list[bytes], reply: list[bytes]
+) -> None:
+    """A plain socket sends echo requests. It must get only whole replies, and get some after each interruption."""
+    client = scene.open(raw_socket(zmq.DEALER))
+    client.set(zmq.RECONNECT_IVL, 1)
+    client.connect(endpoint)
+
+    def exchange() -> None:
+        asked = []
+
+        def attempt() -> bool:
+            asked.append(scene.message())
+            client.send_multipart([*request, *asked[-1]])
+            serve()
+            while client.poll(1):
+                frames = client.recv_multipart()
+                assert frames[: len(reply)] == reply
+                assert is_whole(frames[len(reply) :])
+                if frames[len(reply) :] in asked:
+                    return True
+            return False
+
+        repeat_until(attempt)
+
+    scene.sweep(server, exchange)
+
+
+@pytest.mark.parametrize("settings", [{}, {"fair_queuing": True}])
+@pytest.mark.parametrize("transport", ["tcp", "ipc"])
+@pytest.mark.sweep
+def test_listening_server_sends_only_whole_replies(scene: Scene, transport: str, settings: dict[str, Any]) -> None:
+    if transport == "ipc" and sys.platform != "linux":
+        pytest.skip("the path may be too long, or ipc may be missing")
+    endpoint = ANYWHERE if transport == "tcp" else f"ipc://{scene.directory}/s"
+    server = scene.open(patterns.FreelanceServer(endpoint, waiting=2, **settings))
+    sweep_server(scene, server, lambda: server.serve(echo, for_s=0.002), server.endpoint(), [b""], [b""])
+
+
+MDP_REQUEST = [b"", b"MDPC01", b"echo"]
+
+
+def test_worker_sends_only_whole_replies(scene: Scene) -> None:
+    broker = scene.start(patterns.MajordomoBroker(ANYWHERE, pulse=BRISK, limits=patterns.Limits(tries=1000)))
+    worker = scene.open(patterns.MajordomoWorker(broker.endpoint(), "echo", pulse=BRISK, options=EAGER))
+    sweep_server(scene, worker, lambda: worker.serve(echo, for_s=0.002), broker.endpoint(), MDP_REQUEST, MDP_REQUEST)
+
+
+@pytest.mark.parametrize("for_s", [0, 0.002])
+@pytest.mark.sweep
+def test_broker_sends_only_whole_replies(scene: Scene, for_s: float) -> None:
+    broker = scene.open(patterns.MajordomoBroker(ANYWHERE, pulse=BRISK))
+    scene.start(patterns.MajordomoWorker(broker.endpoint(), "echo", pulse=BRISK, options=EAGER), echo)
+    sweep_server(scene, broker, lambda: broker.run(for_s), broker.endpoint(), MDP_REQUEST, MDP_REQUEST)
+
+
+@pytest.mark.slow
+def test_transfer_server_works_after_an_interruption(scene: Scene) -> None:
+    server = scene.open(patterns.TransferServer(ANYWHERE))
+    client = scene.open(patterns.TransferClient(server.endpoint(), timeout_s=0.05, tries=10_000, options=EAGER))
+    fetching: list[Future[list[bytes]]] = []
+
+    def fetch() -> None:
+        if not fetching:
+            fetching.append(scene.threads.submit(list, client.fetch(b"x")))
+        repeat_until(lambda: server.serve(lambda name, n: name if n < 2 else None, for_s=0.002) or fetching[0].done())
+        assert fetching.pop().result() == [b"x", b"x"]
+
+    scene.sweep(server, fetch)
+
+
+@pytest.mark.slow
+def test_titanic_works_after_an_interruption(scene: Scene) -> None:
+    broker = scene.start(patterns.MajordomoBroker(ANYWHERE, pulse=CALM))
+    server = scene.open(patterns.TitanicServer(broker.endpoint(), scene.directory / "titanic.db", pulse=CALM))
+    client = scene.open(patterns.TitanicClient(broker.endpoint(), **PATIENT))
+
+    def check() -> None:
+        submitting = scene.threads.submit(client.submit, "echo", b"x")
+        repeat_until(lambda: server.run(0.002) or submitting.done())
+        assert submitting.result()
+
+    scene.sweep(server, lambda: server.run(0.002), check)
+
+
+# -- one-way messages --------------------------------------------------------------------------------------------------
+
+
+def test_publisher_sends_only_whole_messages(scene: Scene) -> None:
+    publisher = scene.open(patterns.PlainPublisher(ANYWHERE))
+    subscriber = scene.open(raw_socket(zmq.SUB))
+    subscriber.set(zmq.RECONNECT_IVL, 1)
+    subscriber.subscribe(b"")
+    subscriber.connect(publisher.endpoint())
+
+    def check() -> None:
+        # A SUB socket renews its subscriptions only while it is in use.
+        repeat_until(lambda: subscriber.poll(1) is not None and publisher.subscriptions())
+        message = scene.message()
+        publisher.publish(*message)
+        while (frames := subscriber.recv_multipart()) != message:
+            assert is_whole(frames)
+        assert publisher.subscriptions() == 1
+
+    scene.sweep(publisher, lambda: publisher.publish(*scene.message()), check)
+
+
+@pytest.mark.parametrize("newest", [False, True])
+@pytest.mark.parametrize("kind", ["Plain", "Snail", "Numbered"])
+@pytest.mark.sweep
+def test_subscriber_gets_only_whole_messages(scene: Scene, kind: str, newest: bool) -> None:
+    publisher = scene.open(getattr(patterns, f"{kind}Publisher")(ANYWHERE))
+    settings = {"max_delay_s": PATIENCE_S} if kind == "Snail" else {}
+    subscriber = scene.open(getattr(patterns, f"{kind}Subscriber")(publisher.endpoint(), newest=newest, **settings))
+
+    def exchange() -> bool:
+        message = scene.message()
+        scene.threads.submit(publisher.publish, b"topic", *message).result(PATIENCE_S)
+        if kind == "Numbered":
+            scene.threads.submit(publisher.run, 0).result(PATIENCE_S)
+        while item := subscriber.next(0.01) if kind == "Snail" else subscriber.receive(0.01):
+            if isinstance(item, patterns.Missed):
+                continue
+            frames = list(item.frames) if kind == "Numbered" else item[1:]
+            assert is_whole(frames)
+            if frames == message:
+                return True
+        return False
+
+    scene.sweep(subscriber, lambda: repeat_until(exchange))
+
+
+@pytest.mark.parametrize("side", ["hub", "peer"])
+@pytest.mark.sweep
+def test_hub_session_repeats_nothing_and_confirms_everything(scene: Scene, side: str) -> None:
+    hub = scene.open(patterns.Hub(ANYWHERE, pulse=BRISK))
+    peer = scene.open(patterns.HubPeer(hub.endpoint(), "peer", pulse=BRISK, options=EAGER))
+    hub.wait("peer", timeout_s=PATIENCE_S)
+    received: list[list[bytes]] = []
+
+    def at_hub() -> list[bytes] | None:
+        event = hub.receive(0.05)
+        return list(event.body) if isinstance(event, PeerMessage) else None
+
+    ends = {"hub": (lambda *frames: hub.send("peer", *frames), at_hub), "peer": (peer.send, lambda: peer.receive(0.05))}
+    send, receive = ends.pop(side)
+    ((send_back, receive_there),) = ends.values()
+    is_over = threading.Event()
+
+    def echo_there() -> None:
+        while not is_over.is_set():
+            if frames := receive_there():
+                send_back(*frames)
+
+    def exchange() -> None:
+        message = scene.message()
+        send(*message)
+        repeat_until(lambda: (frames := receive()) and (received.append(frames) or frames == message))
+
+    echoing = scene.threads.submit(echo_there)
+    try:
+        scene.sweep(hub if side == "hub" else peer, exchange)
+        repeat_until(lambda: receive() or (hub._machine.is_flushed() and peer._machine.is_flushed()))
+    finally:
+        is_over.set()
+    echoing.result(PATIENCE_S)
+    assert all(map(is_whole, received))
+    numbers = [int(frames[0][1:]) for frames in received]
+    assert numbers == sorted(set(numbers))
+
+
+# -- asyncio -----------------------------------------------------------------------------------------------------------
+
+
+@on_event_loop
+async def test_async_publisher_sends_only_whole_messages(scene: Scene) -> None:
+    subscriber = scene.open(raw_socket(zmq.SUB))
+    subscriber.set(zmq.RECONNECT_IVL, 1)
+    subscriber.subscribe(b"")
+    async with patterns.AsyncPlainPublisher(ANYWHERE) as publisher:
+        subscriber.connect(publisher.endpoint())
+
+        for _ in at_each_point(lambda: publisher.publish(*scene.message())):
+            message = scene.message()
+            received = None
+            async with asyncio.timeout(PATIENCE_S):
+                while received != message:
+                    publisher.publish(*message)
+                    await asyncio.sleep(0)
+                    while subscriber.poll(1):
+                        received = subscriber.recv_multipart()
+                        assert is_whole(received)
+
+
+@on_event_loop
+async def test_async_subscriber_gets_only_whole_messages(scene: Scene) -> None:
+    publisher = scene.open(raw_socket(zmq.XPUB, bind=ANYWHERE))
+    async with patterns.AsyncPlainSubscriber(endpoint_of(publisher)) as subscriber:
+        publisher.recv()
+        (own_socket,) = subscriber._driver.sockets.values()
+
+        def receive() -> None:
+            publisher.send_multipart(scene.message())
+            assert own_socket.poll(PATIENCE_S * 1000)
+            subscriber._driver.receive_all()
+
+        for _ in at_each_point(receive):
+            message = scene.message()
+            publisher.send_multipart(message)
+            subscriber._driver.resume_reading()
+            async with asyncio.timeout(PATIENCE_S):
+                while (frames := await subscriber.receive()) != message:
+                    assert is_whole(frames)
+
+
+# -- locks, closing and real signals -----------------------------------------------------------------------------------
+
+
+def test_interruption_leaves_no_lock_held_while_another_thread_waits(scene: Scene) -> None:
+    publisher = scene.open(raw_socket(zmq.XPUB, bind=ANYWHERE))
+    subscriber = scene.open(patterns.PlainSubscriber(endpoint_of(publisher)))
+    subscriber.fileno()
+    publisher.recv()
+    waiting = scene.threads.submit(subscriber.receive)
+    scene.sweep(subscriber, lambda: subscriber.receive(0.001))
+    publisher.send(b"x")
+    assert waiting.result(PATIENCE_S) == [b"x"]
+
+
+def test_timeout_error_of_a_handler_is_not_mistaken_for_a_system_error(scene: Scene) -> None:
+    server = scene.start(patterns.FreelanceServer(ANYWHERE), echo)
+    client = scene.open(patterns.LazyPirateClient(server.endpoint(), **PATIENT))
+    assert list(at_each_point(lambda: client.request(b"x"), TimeoutError))
+    assert list(at_each_point(server.stop, TimeoutError))
+
+
+def test_interrupted_measurement_leaves_the_connection_open() -> None:
+    """ZeroMQ aborts the process if its descriptor is closed."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as client:
+        meter = TrafficMeter(client.fileno())
+        for _ in at_each_point(meter.read):
+            assert meter.is_open()
+
+
+def test_second_close_finishes_an_interrupted_one(scene: Scene) -> None:
+    broker = scene.start(patterns.MajordomoBroker(ANYWHERE))
+    context = scene.open(zmq.Context())
+    workers = [patterns.MajordomoWorker(broker.endpoint(), "echo", context=context)]
+    for _ in at_each_point(lambda: workers[-1].close()):
+        scene.threads.submit(workers[-1].close).result(PATIENCE_S)
+        with pytest.raises(UsageError, match="closed"):
+            workers[-1].serve(echo)
+        workers.append(patterns.MajordomoWorker(broker.endpoint(), "echo", context=context))
+
+
+def test_handler_may_close_an_object_in_the_middle_of_its_step(scene: Scene) -> None:
+    subscriber = scene.open(raw_socket(zmq.SUB))
+    subscriber.subscribe(b"")
+    publisher = scene.open(patterns.PlainPublisher(ANYWHERE))
+    subscriber.connect(publisher.endpoint())
+    publisher.wait(timeout_s=PATIENCE_S)
+
+    def close_between_frames(frame: FrameType, event: str, argument: object) -> None:
+        if frame.f_code.co_name == "send_message" and frame.f_locals.get("frame") == b"b":
+            sys.setprofile(None)
+            publisher.close()
+
+    sys.setprofile(close_between_frames)
+    publisher.publish(b"a", b"b", b"c")
+    assert subscriber.recv_multipart() == [b"a", b"b", b"c"]
+    repeat_until(lambda: not publisher._driver.is_open)
+
+
+@pytest.mark.parametrize("settings", [{}, {"skip_disconnected": True}, {"codec": "json"}])
+def test_main_thread_frees_no_frame_whose_destructor_would_swallow_a_signal(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
+) -> None:
+    freed_on: list[threading.Thread] = []
+
+    class WatchedFrame(zmq.Frame):
+        def __del__(self) -> None:
+            freed_on.append(threading.current_thread())
+
+    monkeypatch.setattr(zmq, "Frame", WatchedFrame)
+    client = scene.open(raw_socket(zmq.DEALER))
+    with patterns.FreelanceServer(ANYWHERE, **settings) as server:
+        client.connect(server.endpoint())
+        for _ in range(3):
+            client.send_multipart([b"", b"1"])
+            repeat_until(lambda: server.serve(echo, for_s=0) or client.poll(0))
+            assert client.recv_multipart() == [b"", b"1"]
+    assert freed_on or not settings
+    assert threading.main_thread() not in freed_on
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no interval timers")
+@pytest.mark.parametrize("kind", ["server", "broker"])
+@pytest.mark.sweep
+def test_busy_object_raises_the_exception_of_every_real_signal(scene: Scene, kind: str) -> None:
+    if kind == "server":
+        server = scene.open(patterns.FreelanceServer(ANYWHERE))
+        serve = partial(server.serve, echo, for_s=0.05)
+    else:
+        server = scene.open(patterns.MajordomoBroker(ANYWHERE))
+        serve = partial(server.run, 0.05)
+    client = scene.open(raw_socket(zmq.DEALER))
+    client.set(zmq.RECONNECT_IVL, 1)
+    client.connect(server.endpoint())
+    signals: list[None] = []
+
+    def interrupt(*_: object) -> None:
+        signals.append(None)
+        raise CtrlC
+
+    def serve_until_signal(number: int) -> None:
+        signal.setitimer(signal.ITIMER_REAL, 0.00001 * (number + 1))
+        while len(signals) == number:
+            serve()
+
+    before = signal.signal(signal.SIGALRM, interrupt)
+    gc.disable()  # The finalizers of other tests' garbage could swallow a signal.
+    try:
+        for number in range(100):
+            for _ in range(5):
+                client.send_multipart([b"", b"MDPC01", b"mmi.service", b"absent"])
+            with pytest.raises(CtrlC):
+                serve_until_signal(number)
+            assert signal.getsignal(signal.SIGALRM) is interrupt
+            while client.poll(0):
+                assert client.recv_multipart()[:-1] == [b"", b"MDPC01", b"mmi.service"]
+    finally:
+        gc.enable()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
