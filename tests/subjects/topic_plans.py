@@ -133,18 +133,18 @@ class Plan(Struct, frozen=True):
 def draw_plan(rng: random.Random) -> Plan:
     window_bytes = rng.choice((64 * KIB, 256 * KIB, DEFAULT_WINDOW_BYTES, DEFAULT_WINDOW_BYTES))
     publishers = rng.choice((("p0",), ("p0",), ("p0",), ("p0", "p1")))
-    topics = round(_between(rng, 1, rng.choice((1, 30, MAX_TOPICS))))
+    topics = round(log_uniform(rng, 1, rng.choice((1, 30, MAX_TOPICS))))
     events, size = _draw_load(rng, window_bytes, topics)
     count = events // len(publishers)
     durations_s = [_draw_duration(rng) for _ in range(rng.choice((0, 0, 1, 1, 2)))]
     # Faults begin within the time that publishing takes if nobody waits. Some end before it does.
-    span_s = _between(rng, 0.1, 30.0)
+    span_s = log_uniform(rng, 0.1, 30.0)
     if durations_s and rng.random() < 0.5:
         span_s = durations_s[0] * rng.uniform(0.5, 1.5)
     is_paced = rng.random() < 0.7
     subscribers = tuple(_draw_subscriber(rng, events) for _ in range(rng.choice((1, 1, 2, 2, 3))))
     nodes = list(dict.fromkeys([*(subscriber.node for subscriber in subscribers), *publishers]))
-    link_bytes_per_s = max(_between(rng, *LINK_BYTES_PER_S), events * size * len(subscribers) / MAX_WORK_S)
+    link_bytes_per_s = max(log_uniform(rng, *LINK_BYTES_PER_S), events * size * len(subscribers) / MAX_WORK_S)
     return Plan(
         subscribers,
         count,
@@ -152,25 +152,25 @@ def draw_plan(rng: random.Random) -> Plan:
         publishers,
         topics=min(topics, count),
         has_mixed_sizes=rng.random() < 0.15,
-        per_s=_rounded(count / span_s) if is_paced else None,
+        per_s=rounded(count / span_s) if is_paced else None,
         wait=rng.random() < 0.8,
         start_s=rng.choice((0.0, 5.0)),
-        exit_s=rng.choice((None, None, None, 0.0, 0.0, _between(rng, 0.001, 30.0))),
+        exit_s=rng.choice((None, None, None, 0.0, 0.0, log_uniform(rng, 0.001, 30.0))),
         window_bytes=window_bytes,
-        link_bytes_per_s=_rounded(link_bytes_per_s) if rng.random() < 0.5 else None,
+        link_bytes_per_s=rounded(link_bytes_per_s) if rng.random() < 0.5 else None,
         faults=tuple(_draw_fault(rng, nodes, span_s if is_paced else 0.1, for_s) for for_s in durations_s),
     )
 
 
 def _draw_load(rng: random.Random, window_bytes: int, topics: int) -> tuple[int, int]:
     """Return the number of events, and their size. Some loads are aimed at the limits, which few would reach."""
-    events = max(topics, round(_between(rng, 20, MAX_EVENTS)))
+    events = max(topics, round(log_uniform(rng, 20, MAX_EVENTS)))
     max_bytes = min(MAX_WINDOWS * window_bytes, MAX_BYTES)
     max_size = min(SIZES[1], window_bytes)
     if rng.random() < 0.4:
-        size = round(_between(rng, max_bytes / 12, max_bytes) / events)
+        size = round(log_uniform(rng, max_bytes / 12, max_bytes) / events)
     else:
-        size = round(_between(rng, SIZES[0], max_size))
+        size = round(log_uniform(rng, SIZES[0], max_size))
     size = min(size, max_size)
     return min(events, max_bytes // size), size
 
@@ -184,7 +184,7 @@ def _draw_subscriber(rng: random.Random, events: int) -> SubscriberPlan:
         queue="workers" if mode == "queue" else None,
         newest=mode == "newest",
         overflow=overflows.get(mode),
-        each_s=_between(rng, 0.0005, MAX_WORK_S / events) if rng.random() < 0.4 else 0.0,
+        each_s=log_uniform(rng, 0.0005, MAX_WORK_S / events) if rng.random() < 0.4 else 0.0,
         hang_s=_draw_duration(rng) if rng.random() < 0.3 else 0.0,
         hang_at=rng.choice((0, rng.randrange(events))),
     )
@@ -192,18 +192,18 @@ def _draw_subscriber(rng: random.Random, events: int) -> SubscriberPlan:
 
 def _draw_fault(rng: random.Random, nodes: list[str], span_s: float, for_s: float) -> FaultPlan:
     trouble = rng.choice((Trouble.OUTAGE, Trouble.OUTAGE, Trouble.FROZEN, Trouble.BLOCKED))
-    return FaultPlan(trouble, rng.choice(nodes), _between(rng, span_s / 100, span_s), for_s)
+    return FaultPlan(trouble, rng.choice(nodes), log_uniform(rng, span_s / 100, span_s), for_s)
 
 
 def _draw_duration(rng: random.Random) -> float:
     """Most timeouts are between 2 s and a minute, and so are most durations."""
-    return _between(rng, rng.choice((0.01, 2.0, 2.0)), rng.choice((60.0, MAX_FAULT_S)))
+    return log_uniform(rng, rng.choice((0.01, 2.0, 2.0)), rng.choice((60.0, MAX_FAULT_S)))
 
 
-def _between(rng: random.Random, low: float, high: float) -> float:
-    return _rounded(math.exp(rng.uniform(math.log(low), math.log(high))))
+def log_uniform(rng: random.Random, low: float, high: float) -> float:
+    return rounded(math.exp(rng.uniform(math.log(low), math.log(high))))
 
 
-def _rounded(number: float) -> float:
+def rounded(number: float) -> float:
     """Keep three digits, so that a plan's description is exact."""
     return float(f"{number:.3g}")

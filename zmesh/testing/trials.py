@@ -84,6 +84,7 @@ SUBJECTS: Final = {
     "broadcast-patterns": "tests.subjects.broadcast:PatternSubject",
     "subscriptions": "tests.subjects.subscriptions:SubscriptionsSubject",
     "topics": "tests.subjects.topics:TopicsSubject",
+    "mailboxes": "tests.subjects.mailboxes:MailboxesSubject",
     "durable": "tests.subjects.durable:DurableSubject",
     "plumtree": "tests.subjects.plumtree:PlumtreeSubject",
     "replication": "tests.subjects.replication:ReplicationSubject",
