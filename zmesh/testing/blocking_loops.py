@@ -98,8 +98,8 @@ class BlockingProcess(CoroutineProcess):
     def receive(self, now: float, sender: str, message: Any) -> None:
         if isinstance(message, CARRIED):
             self.on_arrival(message)
-            socket = self._router if isinstance(message, DataFrame) else self._subscriptions.setdefault(sender, deque())
-            self._held.append(partial(socket.append, (sender, message)))
+            unread = self._router if isinstance(message, DataFrame) else self._subscriptions.setdefault(sender, deque())
+            self._held.append(partial(unread.append, (sender, message)))
         else:
             self._held.append(lambda: self._environment.receive(self.host.now, sender, message))
         self.handle_timeout(now)
@@ -129,9 +129,9 @@ class BlockingProcess(CoroutineProcess):
     def _poll(self) -> None:
         if self._router:
             self.loop.call_soon(self._read_first)
-        for socket in self._subscriptions.values():
-            if socket:
-                self.loop.call_soon(self._read, socket, FRAMES_PER_TICK)
+        for unread in self._subscriptions.values():
+            if unread:
+                self.loop.call_soon(self._read, unread, FRAMES_PER_TICK)
 
     def _read_first(self) -> None:
         """Read one frame of the ROUTER, and look for more in the next iteration."""
@@ -149,11 +149,11 @@ class BlockingProcess(CoroutineProcess):
         if self._router:
             self._continue_reading_soon()
 
-    def _read(self, socket: deque[tuple[str, Any]], max_frames: int) -> None:
+    def _read(self, unread: deque[tuple[str, Any]], max_frames: int) -> None:
         """Handle frames in one callback, including those that arrive while a handler blocks."""
         for _ in range(max_frames):
-            if not socket:
+            if not unread:
                 return
             # The node's environment hands a frame over in a callback of its own.
-            self._environment.receive(self.host.now, *socket.popleft())
+            self._environment.receive(self.host.now, *unread.popleft())
             self.loop.run_newest()
