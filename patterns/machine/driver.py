@@ -294,8 +294,7 @@ class Driver(ABC, Generic[Item]):
             self._uninterrupted(partial(self._sample_connections, now))
         if self._is_due(now):
             if self._machine.wants_health:
-                for name, pattern_socket in self._sockets.items():
-                    self._machine.update_health(name, pattern_socket.health())
+                self.report_health()
             try:
                 self.perform(self._machine.handle_timeout(now))
             except ORDINARY_ERRORS:
@@ -314,6 +313,11 @@ class Driver(ABC, Generic[Item]):
                     has_read_all = False
                     break
         return has_read_all
+
+    def report_health(self) -> None:
+        """Tell the machine the state of its outgoing connections. On a blocking driver, use ``locked``."""
+        for name, pattern_socket in self._sockets.items():
+            self._machine.update_health(name, pattern_socket.health())
 
     def report_departures(self) -> None:
         """Tell the machine now which peers have disconnected. On a blocking driver, use ``locked``."""

@@ -27,7 +27,7 @@ from zmesh.patterns.paranoid_pirate.messages import (
     WorkerCommand,
 )
 from zmesh.patterns.paranoid_pirate.queue_machine import Limits, ParanoidPirateMachine, QueueMachine, QueueStatistics
-from zmesh.patterns.paranoid_pirate.worker_machine import WorkerMachine
+from zmesh.patterns.paranoid_pirate.worker_machine import WorkerEffects, WorkerMachine
 
 # Streamed replies have no flow control, so a worker and a broker each buffer this much of them.
 MAX_UNSENT_PARTS_BYTES: Final = 256 * 1024 * 1024
@@ -138,6 +138,14 @@ class WorkerHandle(Handle[list[bytes]], Generic[Value]):
         """Send a partial reply from inside a request handler. The handler's return value is sent as the last part."""
         self._driver.act(self._machine.send_part, self._codec.encode(frames, copy=True))
 
+    def _retire(self, now: float) -> WorkerEffects:
+        self._driver.report_health()
+        return self._machine.retire(now)
+
+    def _leave(self, now: float) -> WorkerEffects:
+        self._driver.report_health()
+        return self._machine.leave(now)
+
 
 class BlockingWorkerHandle(WorkerHandle[Value], PollableHandle[list[bytes]]):
     """A blocking worker. It sends no heartbeats while it is busy, so only ``Limits.work_s`` detects a hang."""
@@ -168,11 +176,11 @@ class BlockingWorkerHandle(WorkerHandle[Value], PollableHandle[list[bytes]]):
         if self._driver.is_stopped:
             # A stopped worker never serves again, and its program may take long to close it.
             with suppress(UsageError):  # Another thread has closed the worker already.
-                self._driver.act(self._machine.retire)
+                self._driver.act(self._retire)
 
     def close(self) -> None:
         """Tell the queue that this worker leaves, and close the connection."""
-        self._driver.close(self._machine.leave)
+        self._driver.close(self._leave)
 
 
 class AsyncWorkerHandle(WorkerHandle[Value], AsyncHandle[list[bytes]]):
@@ -194,7 +202,7 @@ class AsyncWorkerHandle(WorkerHandle[Value], AsyncHandle[list[bytes]]):
             self._driver.act(self._machine.reply, frames)
 
     async def __aexit__(self, *error: object) -> None:
-        self._driver.act(self._machine.leave)
+        self._driver.act(self._leave)
         await super().__aexit__(*error)
 
 

@@ -11,6 +11,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
 from zmesh.patterns.machine.handlers import ErrorReply, accepts_errors
 from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
@@ -112,6 +113,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._parts_sent = 0
         self._has_lost_part = False
         self._does_queue_accept_leave = False
+        self._is_connected = True
         self._buffered_requests: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
         self._consecutive_disconnects = 0
         # The next message is a heartbeat or, in the state PAUSING, the READY on a new connection.
@@ -129,6 +131,9 @@ class WorkerMachine(PatternMachine[list[bytes]]):
 
     def meet_peer(self, socket: str, routing_id: bytes | None) -> None:
         self._does_queue_accept_leave = routing_id is None or routing_id.startswith(ACCEPTS_LEAVE)
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._is_connected = health.is_established
 
     def receive(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
         message = self._codec.decode(frames)
@@ -245,7 +250,8 @@ class WorkerMachine(PatternMachine[list[bytes]]):
 
         A reply also asks for the next request, so a worker that stops in a busy pool nearly always gets one more.
         """
-        is_registered = self.state in (WorkerState.IDLE, WorkerState.WORKING)
+        # Without a connection, closing would wait for a message that no queue needs.
+        is_registered = self._is_connected and self.state in (WorkerState.IDLE, WorkerState.WORKING)
         if not is_registered or self.has_handler_begun or not self._does_queue_accept_leave:
             return []
         self.state = WORKER_STATES.after(self.state, WorkerEvent.RETIRE)

@@ -15,7 +15,7 @@ from tests.support.real_meshes import until
 from zmesh import patterns
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.patterns import Limits, Pulse
-from zmesh.patterns.machine.protocol import SendMessage
+from zmesh.patterns.machine.protocol import ConnectionHealth, SendMessage
 from zmesh.patterns.majordomo import MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, ParanoidPirateCodec, WorkerCommand, WorkerMachine
 
@@ -75,23 +75,25 @@ def test_a_pipeline_finishes_although_each_worker_stops_after_one_task():
 async def test_an_asyncio_worker_costs_an_attempt_only_if_its_handler_has_begun(has_begun):
     begun = []
 
-    async def hang(frames):
+    async def handle(frames):
         begun.append(frames)
-        await asyncio.Event().wait()
+        if len(begun) == 2:
+            await asyncio.Event().wait()
+        if not has_begun:
+            serving.cancel()
+        return frames
 
     async with patterns.AsyncMajordomoBroker(ANY_PORT, limits=ONE_TRY, pulse=PATIENT) as broker:
         with raw_socket(zmq.DEALER, connect=broker.endpoint()) as client:
-            client.send_multipart([b"", b"MDPC01", b"s", b"x"])
-            await until(lambda: broker.statistics().waiting, "the request waits")
+            for _ in range(2):
+                client.send_multipart([b"", b"MDPC01", b"s", b"x"])
+            await until(lambda: broker.statistics().waiting == 2, "the requests wait")
             async with patterns.AsyncMajordomoWorker(broker.endpoint(), "s", pulse=PATIENT) as worker:
-                await until(worker._driver.count_unread, "the worker has the request")
-                if has_begun:
-                    serving = asyncio.create_task(worker.serve(hang))
-                    await until(lambda: begun, "the handler runs")
+                serving = asyncio.create_task(worker.serve(handle))
+                await until(lambda: serving.done() or len(begun) == 2, "the worker has stopped, or hangs")
             await until(lambda: not broker.statistics().workers, "the worker has left")
             assert (broker.statistics().waiting, broker.dropped()) == ((0, 1) if has_begun else (1, 0))
-            if has_begun:
-                await cancel_and_wait([serving])
+            await cancel_and_wait([serving])
 
 
 @pytest.mark.parametrize("queue_id", [b"", b"other", b"\xff\xfe", b"zmesh-queue1:x"])
@@ -127,9 +129,12 @@ def test_a_blocking_worker_that_is_closed_during_its_handler_does_not_send_leave
         (MajordomoCodec(2), [b"MDPW02", b"\x80"]),
     ],
 )
-def test_a_worker_that_has_left_is_silent(codec, frames):
+def test_a_worker_sends_leave_once_and_only_while_it_is_connected(codec, frames):
     worker = WorkerMachine(codec, random.Random(1), service=b"s")
     worker.start(0.0)
     worker.meet_peer(QUEUE, b"zmesh-queue1:x")
+    worker.update_health(QUEUE, ConnectionHealth(is_established=False, ended_at=0.0))
+    assert worker.retire(0.0) == []
+    worker.update_health(QUEUE, ConnectionHealth(is_established=True, ended_at=0.0))
     assert worker.retire(0.0) == [SendMessage(QUEUE, frames)]
     assert worker.retire(0.0) == worker.handle_timeout(100.0) == []
