@@ -91,7 +91,9 @@ class SocketWaits:
         # The simulator reads frames only once the loop has nothing left to do, so its iterations must take some time.
         self._iteration_s = 1e-6 if getattr(loop, "is_simulated", False) else 0.0
         self._watch_until = -inf
+        # The shortest recent TTL, and when it was seen.
         self._watched_ttl_ms = inf
+        self._watched_since = -inf
         self._timer: asyncio.Handle | None = None
         self._armed_at = -inf
         # The timer is due at this time, which is infinite while no backlog or short TTL needs it.
@@ -125,8 +127,9 @@ class SocketWaits:
         """Notice the stalls that matter to messages with this TTL, because further ones are likely to arrive."""
         now = self._clock()
         self._watch_until = now + WATCH_S
-        if ttl_ms < self._watched_ttl_ms:
+        if ttl_ms < self._watched_ttl_ms or now >= self._watched_since + WATCH_S:
             self._watched_ttl_ms = ttl_ms
+            self._watched_since = now
             if not self._backlogs:
                 self._check_after(now, self._watch_interval_s)
 
@@ -136,11 +139,15 @@ class SocketWaits:
 
     def record_stall(self, now: float, late_s: float) -> None:
         """Record that a timer is ``late_s`` late, or that a handler has blocked for so long."""
-        if late_s >= MIN_STALL_S:
-            length_s = self._stall_s(now, late_s)
-            while self._stalls and self._stalls[0].ended_at < now - length_s - STALL_MEMORY_S:
-                self._stalls.popleft()
-            self._stalls.append(_Stall(now, length_s))
+        if late_s < MIN_STALL_S:
+            return
+        length_s = late_s
+        if late_s >= PROMPT_S:
+            # The stall may have begun as soon as a timer was last set.
+            length_s = max(late_s, now - max(self._armed_at, self._timers.armed_at))
+        while self._stalls and self._stalls[0].ended_at < now - length_s - STALL_MEMORY_S:
+            self._stalls.popleft()
+        self._stalls.append(_Stall(now, length_s))
 
     def close(self) -> None:
         if self._timer is not None:
@@ -148,18 +155,11 @@ class SocketWaits:
 
     def _recent_stall_s(self, now: float) -> float:
         """Return the length of the longest recent stall, including one whose timers have yet to run."""
-        overdue_s = max(0.0, now - self.check_at, self._timers.overdue_s(now))
-        current_s = self._stall_s(now, overdue_s)
+        self.record_stall(now, max(now - self.check_at, self._timers.overdue_s(now)))
         # The stalls that came shortly before the latest one are remembered for as long as that is.
-        if not self._stalls or self._stalls[-1].ended_at < now - current_s - STALL_MEMORY_S:
-            return current_s
-        return max(current_s, *[stall.length_s for stall in self._stalls])
-
-    def _stall_s(self, now: float, late_s: float) -> float:
-        """Return the length of a stall that has delayed a timer. It may have begun as soon as a timer was last set."""
-        if late_s < PROMPT_S:
-            return late_s
-        return max(late_s, now - max(self._armed_at, self._timers.armed_at))
+        if not self._stalls or self._stalls[-1].ended_at < now - STALL_MEMORY_S:
+            return 0.0
+        return max(stall.length_s for stall in self._stalls)
 
     def _check_after(self, now: float, delay_s: float) -> None:
         if self._timer is not None:

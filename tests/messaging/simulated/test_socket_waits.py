@@ -10,7 +10,9 @@ import pytest
 from tests.support import directed as support
 from tests.support.directed import DirectedNode
 from tests.support.real_meshes import near_size, node_of
-from zmesh import AgentMessage, MessageType, RequestTimeout
+from zmesh import AgentMessage, MessagePriority, MessageType, RequestTimeout
+from zmesh.base.process.timers import Timers
+from zmesh.messaging.socket_waits import SenderLag, SocketWaits
 from zmesh.testing import Delay, Rule
 from zmesh.testing.blocking_loops import BlockingProcess
 
@@ -58,8 +60,10 @@ class Commands:
         if kind == "request":
             with contextlib.suppress(RequestTimeout):
                 await self.agent.request(ROBOT, payload, timeout_s=ttl_s)
-        elif kind in ("broadcast", "tree"):
-            await self.desk.network.send_message(AgentMessage(1, None, payload, ttl=ttl_ms))
+        elif kind in ("broadcast", "urgent broadcast", "tree"):
+            # An urgent broadcast also takes the link.
+            priority = MessagePriority.HIGH if kind == "urgent broadcast" else MessagePriority.NORMAL
+            await self.desk.network.send_message(AgentMessage(1, None, payload, priority=priority, ttl=ttl_ms))
         else:
             padding = bytes(1_200_000 if kind == "chunks" else 0)
             await self.agent.send(ROBOT, payload + padding, ttl_ms=ttl_ms, durable=kind == "durable")
@@ -79,7 +83,7 @@ class Commands:
         assert max(missing) < read_at + SLACK_S - ttl_s
 
 
-@pytest.mark.parametrize("kind", ["direct", "request", "broadcast", "tree", "durable"])
+@pytest.mark.parametrize("kind", ["direct", "request", "broadcast", "urgent broadcast", "tree", "durable"])
 @pytest.mark.parametrize(("stall_s", "ttl_s"), [(0.12, 0.05), (1.2, 0.5), (4, 2.5)])
 @pytest.mark.parametrize("how", ["stall", "suspend"])
 @directed
@@ -137,6 +141,28 @@ async def test_blocking_handler_gets_no_expired_command(mesh, kind, block_s):
     assert len(commands.ages_s) >= 50
 
 
+def test_backlog_counts_without_a_stall_until_the_socket_is_empty():
+    """A Unix socket yields one small frame in each iteration of the loop. Here, they arrive twice as fast."""
+    now = 0.0
+
+    async def read():
+        nonlocal now
+        loop = asyncio.get_running_loop()
+        waits = SocketWaits(loop, lambda: now, Timers(loop, lambda: now, pytest.fail))
+        sender = SenderLag()
+        for _ in range(1000):
+            wait_ms = waits.measure(sender, now, lag=now / 2)
+            now += 0.002
+            await asyncio.sleep(0)
+        assert 970 < wait_ms < 1000
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert waits.measure(sender, now, lag=5) == 0
+        waits.close()
+
+    asyncio.run(read())
+
+
 @directed
 async def test_stall_loses_no_message_without_a_ttl_and_no_large_reply(mesh):
     commands = await Commands(mesh).start()
@@ -190,10 +216,13 @@ async def test_clock_that_is_set_on_a_quiet_link_changes_no_ttl(mesh, kind, step
 @directed
 async def test_whole_stall_of_an_idle_node_counts(mesh, idle_s):
     commands = await Commands(mesh).start()
+    other = await mesh.node("other")
+    agent = await other.agent(3)
+    await other.call(agent.send, ROBOT, b"block", wait_for_ready=True)
     await commands.stream(1, idle_s, 0.5)
     commands.process.suspend(1.5)
-    await commands.stream(1, 2, 1.4)
-    assert list(commands.ages_s) == [0]
+    await asyncio.gather(commands.stream(1, 2, 1.4), other.call(agent.send, ROBOT, b"0", ttl_ms=1400))
+    assert commands.robot.statistics.lost_expired == 2
 
 
 @pytest.mark.parametrize("to_agent", [ROBOT, None], ids=["direct", "broadcast"])
@@ -257,9 +286,17 @@ async def test_time_in_transit_does_not_count_even_soon_after_a_stall(mesh, kind
 async def test_timer_for_short_ttls_ends_with_their_messages(mesh):
     commands = await Commands(mesh).start()
     waits = node_of(commands.robot.network).plane.runtime.socket_waits
+
+    async def seconds_to_next_check():
+        await asyncio.sleep(0.01)
+        return waits.check_at - commands.robot.host.now
+
     await commands.stream(1, 1, 60)
     await commands.stream(5, 0.1, 2)
     assert waits.check_at == inf
+    await commands.stream(1, 0.1, 0.05)
+    await commands.stream(25, 0.1, 1)
+    assert max([await seconds_to_next_check() for _ in range(10)]) > 0.05
     await commands.stream(1, 1.9, 1)
     assert waits.check_at < inf
     await asyncio.sleep(0.3)
