@@ -280,7 +280,7 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
         finally:
             if has_begun:
                 try:
-                    if self._driver.is_open:
+                    if self._driver.is_usable:
                         self._driver.act(self._machine.cancel, NO_CALL_ID)
                 finally:
                     self._requesting_pid = 0

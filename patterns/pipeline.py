@@ -146,7 +146,7 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
 
     def _abandon_unfinished(self) -> None:
         self._unfinished.clear()
-        if self._driver.is_open:
+        if self._driver.is_usable:
             self._driver.act(self._machine.drop_waiting)
 
 

@@ -141,7 +141,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
                 yield chunk.body
         finally:
             try:
-                if self._driver.is_open:
+                if self._driver.is_usable:
                     self._driver.discard_arrived()
                     self._driver.act(self._machine.cancel, NO_CALL_ID)
             finally:

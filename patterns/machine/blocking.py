@@ -141,7 +141,6 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
         # ``stop`` ends the waits of ``next``, ``run`` and ``wait_until``. Only ``close`` also interrupts ``ask``.
         self.is_stopped = False
-        self._is_closing = False
         self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
         self._create_process_state()
         uninterrupted(self._open)

@@ -111,6 +111,7 @@ class Driver(ABC, Generic[Item]):
         self._oversized_reason = ""
         self._oversized_at = -math.inf
         self._last_call_id = 0
+        self._is_closing = False  # Only a blocking driver sets this.
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         # This is true in a forked child if a socket binds. The child must not even take the parent's unread items.
         self.belongs_to_parent = False
@@ -163,6 +164,11 @@ class Driver(ABC, Generic[Item]):
     @property
     def is_open(self) -> bool:
         return bool(self._sockets)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the driver is open, and not being closed. A generator's finalizer must not wait for the closing."""
+        return self.is_open and not self._is_closing
 
     @property
     def sockets(self) -> dict[str, Socket]:

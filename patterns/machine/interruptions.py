@@ -15,12 +15,15 @@ from __future__ import annotations
 
 import _thread
 import contextvars
+import logging
 import sys
 import threading
 from collections.abc import Callable
 from functools import partial
 from types import BuiltinFunctionType
 from typing import Final
+
+logger = logging.getLogger("zmesh.patterns")
 
 # On Windows, no signal ends a wait for a lock, so the main thread wakes up at this interval to run the handlers.
 SIGNAL_CHECK_S: Final = 0.2
@@ -29,38 +32,40 @@ SIGNAL_CHECK_S: Final = 0.2
 def uninterrupted(work: Callable[[], object], hurry: Callable[[], None] | None = None) -> None:
     """Call ``work`` where no signal handler runs. Handlers still run on time, but their exception waits for its end.
 
-    If given, ``hurry`` is called after such an exception, and must make ``work`` return soon. ``work`` may run on
-    another thread, so it must not take a lock that the caller holds.
+    Long work needs ``hurry``, which is called after such an exception, and must make ``work`` return soon. ``work`` may
+    run on another thread, so it must not take a lock that the caller holds. Log handlers are the program's, and could
+    do just that. So short work leaves its log records to the caller.
     """
     if not _needs_other_thread():
         work()
         return
-    errand = _Errand(partial(contextvars.copy_context().run, work))
+    call = _Call(partial(contextvars.copy_context().run, work), holds_records=hurry is None)
     interruption: BaseException | None = None
     try:
         # Unlike ``Thread.start``, this function cannot be interrupted halfway.
-        _thread.start_new_thread(errand.start, ())
+        _thread.start_new_thread(call.start, ())
     except BaseException as error:  # noqa: BLE001  # It is raised below.
-        if type(error) is RuntimeError and "new thread" in str(error):  # The process is at its limit, or exits.
+        if isinstance(error, RuntimeError) and "new thread" in str(error):  # The process is at its limit, or exits.
             work()
             return
         interruption = error
-    while not errand.is_done:
+    while not call.is_done:
         try:
             if interruption is not None and hurry is not None:
                 hurry()
-            while not errand.is_done:
-                errand.finished.acquire(timeout=SIGNAL_CHECK_S)
+            while not call.is_done:
+                call.finished.acquire(timeout=SIGNAL_CHECK_S)
         except BaseException as error:  # noqa: BLE001  # It is raised below.
             interruption = error
     try:
+        call.log_records()
         if interruption is not None:
             raise interruption
-        if errand.error is not None:
-            raise errand.error
+        if call.error is not None:
+            raise call.error
     finally:
         # The traceback refers to this frame, and a cycle would keep the caller's objects open.
-        interruption = errand.error = None
+        interruption = call.error = None
 
 
 class suppress_system_errors:  # noqa: N801  # It is named like ``contextlib.suppress``.
@@ -79,11 +84,13 @@ def _needs_other_thread() -> bool:
     return has_real_threads and threading.get_ident() == threading.main_thread().ident and not sys.is_finalizing()
 
 
-class _Errand:
+class _Call:
     """One call on another thread, and its outcome."""
 
-    def __init__(self, work: Callable[[], object]) -> None:
+    def __init__(self, work: Callable[[], object], *, holds_records: bool) -> None:
         self._work = work
+        self._holds_records = holds_records
+        self._records: list[logging.LogRecord] = []
         self.error: BaseException | None = None
         self.is_done = False
         self.finished = threading.Lock()
@@ -96,11 +103,33 @@ class _Errand:
         except RuntimeError:
             self._run()
 
+    def log_records(self) -> None:
+        """Log the records of short work, as if the current thread had done it."""
+        for record in self._records:
+            record.thread = threading.get_ident()
+            record.threadName = threading.current_thread().name
+            logger.handle(record)
+
     def _run(self) -> None:
+        thread = threading.get_ident()
+        if self._holds_records:
+            _held_records[thread] = self._records
         try:
             self._work()
         except BaseException as error:  # noqa: BLE001  # The waiting thread raises it.
             self.error = error
+        _held_records.pop(thread, None)
         del self._work
         self.is_done = True
         self.finished.release()
+
+
+def _log_unless_held(record: logging.LogRecord) -> bool:
+    records = _held_records.get(threading.get_ident())
+    if records is not None:
+        records.append(record)
+    return records is None
+
+
+_held_records: dict[int, list[logging.LogRecord]] = {}  # The keys are the ids of the threads that do short work.
+logger.addFilter(_log_unless_held)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import logging
 import signal
 import socket
 import sys
@@ -422,6 +423,27 @@ def test_interrupted_measurement_leaves_the_connection_open() -> None:
         meter = TrafficMeter(client.fileno())
         for _ in at_each_point(meter.read):
             assert meter.is_open()
+
+
+def test_log_handler_may_use_the_object_whose_repair_it_reports(scene: Scene) -> None:
+    publisher = scene.open(patterns.PlainPublisher(ANYWHERE))
+    logged_on: set[tuple[threading.Thread, str | None]] = set()
+
+    class Publishing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            assert "PlainPublisher was interrupted in the middle of a message" in record.getMessage()
+            logged_on.add((threading.current_thread(), record.threadName))
+            assert logged_on == {(threading.main_thread(), "MainThread")}
+            publisher.publish(b"log", b"")
+
+    handler = Publishing()
+    logging.getLogger("zmesh.patterns").addHandler(handler)
+    try:
+        for _ in at_each_point(lambda: publisher.publish(b"a", b"b")):
+            publisher.publish(b"c")
+    finally:
+        logging.getLogger("zmesh.patterns").removeHandler(handler)
+    assert logged_on
 
 
 def test_second_close_finishes_an_interrupted_one(scene: Scene) -> None:
