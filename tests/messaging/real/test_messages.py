@@ -177,6 +177,7 @@ async def test_receipts_of_many_messages_are_all_fulfilled(home: Path) -> None:
         receipts = [await seven.send(9, b"%d" % number) for number in range(5000)]
         await asyncio.gather(*(receipt.delivered(PATIENCE_S) for receipt in receipts))
         assert len({receipt.message_id for receipt in receipts}) == 5000
+        await receipts[-1].handled(PATIENCE_S)
         assert got == [b"%d" % number for number in range(5000)]
 
 

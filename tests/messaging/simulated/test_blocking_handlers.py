@@ -367,6 +367,42 @@ async def test_a_handler_that_hangs_after_a_slow_call_delays_no_other_agent(mesh
     await mesh.until(lambda: "other" in robot.payloads, 5.0)
 
 
+@pytest.mark.parametrize(("call_s", "is_finished"), [(0.04, True), (0.06, False)])
+@directed
+async def test_one_short_delay_does_not_interrupt_a_frame(mesh, call_s, is_finished):
+    robot = await Robot(mesh, call_s).start(is_local=True)
+
+    async def send():
+        await robot.sender.send(ARM, b"move")
+        await (await robot.sender.send(ARM, b"quick")).delivered()
+        return robot.payloads
+
+    assert ("quick" in await robot.desk.call(send)) is is_finished
+
+
+@directed
+async def test_an_urgent_message_overtakes_slow_calls_that_are_far_apart(mesh):
+    robot = await Robot(mesh, 0.02).start()
+    for number in range(20):
+        robot.send("move", *["quick"] * 30, after_s=0.002 * number)
+    await robot.calls_before_stop(0.05)
+    assert robot.payloads[: robot.payloads.index("stop")].count("move") <= 4
+
+
+@directed
+async def test_a_blocking_handler_has_the_retained_messages_when_its_agent_has_joined(mesh):
+    robot = await Robot(mesh).start()
+    await robot.desk.call(robot.desk.network.retain, "plan")
+    for key in "abc":
+        await robot.desk.call(robot.sender.publish, "plan", b"move", key=key)
+
+    async def join():
+        await robot.agent.join_group("plan", last_values=True)
+        return robot.payloads
+
+    assert await robot.node.call(join) == ["move"] * 3
+
+
 # -- stops -------------------------------------------------------------------------------------------------------------
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from zmesh.base.statistics import Counters
@@ -19,8 +20,11 @@ from zmesh.messaging.socket_waits import SocketWaits
 # A call is slow if it overruns a check by this long. Checks are equally far apart, so that a quick call needs only one
 # comparison. A call of twice this duration is therefore always slow, and a shorter one than this never is.
 CHECK_INTERVAL_S: Final = 0.001
-# A handler counts as blocking from its second call of ``BLOCKING_S``, until ``RECENT_CALLS`` in a row are quick. One
-# such call proves nothing, because the garbage collector or another process can delay any call.
+# The garbage collector or another process can delay any call. So that a quick handler still finishes its frame, a slow
+# call is overlooked if it is shorter than the first of these times, and follows no other within the second.
+MAX_OVERLOOKED_S: Final = 0.05
+OVERLOOK_INTERVAL_S: Final = 1.0
+# A handler counts as blocking from its second call of ``BLOCKING_S``, until ``RECENT_CALLS`` in a row are quick.
 BLOCKING_S: Final = 0.005
 RECENT_CALLS: Final = 16
 # The sockets count as read after this many ticks of the event loop in which nothing has arrived. A local sender needs
@@ -102,6 +106,7 @@ class Turns:
         # After this many further calls, the last slow one is forgotten. It is never 0 while the mailbox is held.
         self.calls_to_watch = 0
         self._has_blocked = False
+        self._last_slow_at = -inf
         self._is_in_later_step = False
         self._start_gap_s = 0.0
         self._gap_timer: asyncio.TimerHandle | None = None
@@ -109,7 +114,7 @@ class Turns:
     # -- timing calls --------------------------------------------------------------------------------------------------
 
     def check(self) -> bool:
-        """Return whether the call that has just returned or suspended was slow. If so, the mailbox is now held."""
+        """Hold the mailbox if the call that has just returned or suspended was slow. Returns whether it has."""
         now = self._clock()
         elapsed_s = now - self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
@@ -120,7 +125,11 @@ class Turns:
             self._has_blocked = True
             if self._is_in_later_step:
                 self._start_gap_s = min(elapsed_s, MAX_START_GAP_S)
+        is_isolated = not self.calls_to_watch and now > self._last_slow_at + OVERLOOK_INTERVAL_S
+        self._last_slow_at = now
         self.calls_to_watch = RECENT_CALLS
+        if is_isolated and elapsed_s < MAX_OVERLOOKED_S and not self._is_in_later_step:
+            return False
         self._scheduler.read_sockets(elapsed_s)
         self._wait_for_turn()
         return True
