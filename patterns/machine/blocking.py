@@ -154,7 +154,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._name_by_socket: dict[object, str] = {}
         self._name_by_descriptor: dict[int, str] = {}
         self._poll_items: list[tuple[Socket, int]] = []
-        self._socket_lock = SocketLock()
+        self.socket_lock = SocketLock()
         # The thread that polls the descriptors wakes up at this time. Opening or closing a socket sets it to infinity.
         self._polls_until = math.inf
         # This is true while each message arrives within ``RAPID_WAIT_S``.
@@ -168,9 +168,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # These sockets may have more messages waiting, and are read before the next sleep.
         self._more_to_read: dict[str, None] = {}
         run_machine = self._run_between_calls if self._machine.is_two_way else None
-        self._idle_sockets = _IdleSockets(
-            self._socket_lock, self._sockets, self._more_to_read, run_machine, self.losses
-        )
+        self._idle_sockets = _IdleSockets(self.socket_lock, self._sockets, self._more_to_read, run_machine, self.losses)
 
     def _open(self) -> None:
         super()._open()
@@ -179,7 +177,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _check_open(self) -> None:
         if not self._sockets:
             # Check again under the lock, because another thread may be reopening a socket.
-            self._socket_lock.call(self._prepare)
+            self.socket_lock.call(self._prepare)
 
     def _prepare(self) -> None:
         """Make the sockets usable after a fork or an interruption, or raise ``UsageError``. Hold the lock."""
@@ -196,7 +194,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def stop(self) -> None:
         """Make ``run`` and ``next`` return. From then on, both methods return immediately."""
         self.is_stopped = True
-        self._socket_lock.interrupt()
+        self.socket_lock.interrupt()
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
         """Interrupt other threads' calls, and close the sockets.
@@ -210,16 +208,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return
         self._is_closing = True
         self.stop()
-        if self._socket_lock.is_held_by_this_thread:
+        if self.socket_lock.is_held_by_this_thread:
             # A signal handler has called this in the middle of another call, which must finish its step first.
             threading.Thread(target=self.close, args=(farewell,), name="zmesh-patterns-close").start()
             return
-        self._socket_lock.call(self._close, farewell)
+        self.socket_lock.call(self._close, farewell)
         uninterrupted(partial(drain_thread.remove, self._idle_sockets.drain))
 
     def _close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None) -> None:
         """Do what is left of closing. After Ctrl-C, a second call continues the work of the first."""
-        self._socket_lock.close()
+        self.socket_lock.close()
         try:
             if self.is_open and farewell is not None:
                 self.act(farewell)
@@ -234,12 +232,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
         super().forget_after_fork()
         self._abandoned_call_ids += self._pending_call_ids
-        if self._socket_lock.is_used_by_another_thread:
+        if self.socket_lock.is_used_by_another_thread:
             # That thread may have been waiting in ``next``, which has no call id of its own.
             self._abandoned_call_ids.append(NO_CALL_ID)
         if self._wakeup is not None:
             self._wakeup.close()
-        self._socket_lock.close_after_fork()
+        self.socket_lock.close_after_fork()
         self._create_process_state()
 
     # -- calls that wait -----------------------------------------------------------------------------------------------
@@ -255,7 +253,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         If the wait is interrupted, the operation is cancelled.
         """
         with self.request_lock:
-            return self._socket_lock.call(self._ask, begin, arguments, keywords)
+            return self.socket_lock.call(self._ask, begin, arguments, keywords)
 
     def _ask(
         self, begin: Callable[..., Iterable[Effect[Item]]], arguments: tuple[object, ...], keywords: dict[str, object]
@@ -282,7 +280,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             # If another signal prevents the cancellation, the next call makes up for it.
             self._abandoned_call_ids.append(call_id)
             # Ctrl-C may have kept ``_wait`` from reacquiring the lock.
-            self._socket_lock.call(self._cancel_abandoned_calls)
+            self.socket_lock.call(self._cancel_abandoned_calls)
             raise
         finally:
             self._pending_call_ids.pop(call_id, None)
@@ -300,7 +298,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
         """
-        lock = self._socket_lock
+        lock = self.socket_lock
         # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
         can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
         if can_skip_reading and self._sockets and not (self.is_stopped or self._needs_repair or lock.must_notify):
@@ -385,10 +383,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         def hurry() -> None:
             nonlocal is_interrupted
             is_interrupted = True
-            self._socket_lock.interrupt()
+            self.socket_lock.interrupt()
 
         work = partial(loop, until, lambda: is_interrupted or self.is_stopped)
-        if self._socket_lock.is_held_by_this_thread:
+        if self.socket_lock.is_held_by_this_thread:
             work()  # Another thread would wait for the lock forever.
         else:
             uninterrupted(work, hurry)
@@ -420,7 +418,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         Other threads can use the driver meanwhile. They call ``condition`` too, so it must not change anything.
         """
-        return self._socket_lock.call(self._wait_until, condition, until)
+        return self.socket_lock.call(self._wait_until, condition, until)
 
     def _wait_until(self, condition: Callable[[], bool], until: float) -> bool:
         if self._needs_repair or not self._sockets:
@@ -438,7 +436,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Return the error for a call whose ``wait_until`` has returned False."""
         if self.is_stopped:
             return UsageError(f"{self._owner} was stopped or closed during the call: {reason}")
-        return self._socket_lock.call(super().wait_error, timeout_s, reason)
+        return self.socket_lock.call(super().wait_error, timeout_s, reason)
 
     def flush(
         self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
@@ -455,7 +453,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 while not is_done() and self._now() < until:
                     self._wait(until, is_done)
 
-        lock = self._socket_lock
+        lock = self.socket_lock
         # A signal handler cannot flush in the middle of another call.
         if not lock.is_held_by_this_thread:
             # A thread that has taken the lock twice keeps it while it sleeps.
@@ -470,13 +468,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._prepare()
             return function(*arguments)
 
-        return self._socket_lock.call(call)
+        return self.socket_lock.call(call)
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
         """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
-        lock = self._socket_lock
+        lock = self.socket_lock
         try:
             if not lock.try_acquire():
                 lock.acquire()
@@ -503,7 +501,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         ``accept(peer, body)`` is the state machine's method that takes the message. It returns the frames to send now,
         if any. perf/patterns.py measures this fast path.
         """
-        lock = self._socket_lock
+        lock = self.socket_lock
         try:
             if not lock.try_acquire():
                 lock.acquire()
@@ -553,7 +551,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         The lock is released meanwhile. The wait ends early if another thread makes ``is_done()`` true.
         """
-        lock = self._socket_lock
+        lock = self.socket_lock
         if self._needs_repair:
             self._repair()
         now = self._caught_up_at = time.monotonic()
@@ -579,7 +577,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _sleep(self, now: float, wake_at: float, is_done: Condition) -> None:
         """Sleep without the lock, and then receive one message from each socket that has signalled."""
-        lock = self._socket_lock
+        lock = self.socket_lock
         # The periodic check also lets Python handle Ctrl-C on Windows, where no signal interrupts a poll.
         wake_at = min(wake_at, self._sampled_at + SAMPLE_INTERVAL_S)
         if not lock.has_leader:
@@ -598,7 +596,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Receive messages from the driver's one socket. After a False result, it is safe to sleep."""
         (name,) = self._name_by_socket.values()
         source = self._sockets[name]
-        if self._is_rapid and left_s > RAPID_WAIT_S and not self._socket_lock.is_shared:
+        if self._is_rapid and left_s > RAPID_WAIT_S and not self.socket_lock.is_shared:
             message = self._receive(source, flags=0)
             if message is None:
                 self._is_rapid = False
@@ -699,7 +697,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if self._wakeup is None:
             wakeup = WakeupDescriptor()
             weakref.finalize(self, wakeup.close)
-            self._socket_lock.call_before_release(self._update_wakeup)
+            self.socket_lock.call_before_release(self._update_wakeup)
             self._wakeup = wakeup
         return self._wakeup.fileno()
 

@@ -54,7 +54,7 @@ class _Interrupter:
         is_within = False
         while frame is not None:
             # Python discards the exceptions of finalizers and of weak references' callbacks.
-            if frame.f_code.co_name in ("__del__", "_remove", "remove") or "weakref" in frame.f_code.co_filename:
+            if frame.f_code.co_name == "__del__" or "weakref" in frame.f_code.co_filename:
                 return False
             is_within = is_within or frame.f_code.co_filename.startswith(PACKAGE)
             frame = frame.f_back

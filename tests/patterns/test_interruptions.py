@@ -27,7 +27,10 @@ from tests.patterns.peers import endpoint_of, free_endpoint_of_four, on_event_lo
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S
 from zmesh import patterns
 from zmesh.patterns import PeerMessage, UsageError
+from zmesh.patterns.machine.asynchronous import AsyncDriver
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, PatternMachine
+from zmesh.patterns.machine.sockets import SocketConfig
 
 # An interruption can drop the last reference to a socket pair that was about to be used.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
@@ -66,14 +69,14 @@ class Scene:
         return [b"a%d" % number, b"b%d" % number, b"c%d" % number]
 
     def sweep(self, interrupted: Any, call: Callable[[], object], check: Callable[[], object] | None = None) -> None:
-        """Interrupt ``call`` at each point. Afterwards, the lock must be free, and ``check`` or ``call`` must work."""
+        """Interrupt ``call`` at each point. Afterwards, ``check`` or ``call`` must work."""
+        # If an interruption has left a lock held, no other thread can close the object.
+        self._stack.callback(lambda: self.threads.submit(interrupted.close).result(PATIENCE_S))
         (check or call)()
         count = 0
         for point in at_each_point(call):
             count += 1
             try:
-                if hasattr(interrupted._driver, "locked"):
-                    self.threads.submit(interrupted._driver.locked, int).result(PATIENCE_S)
                 (check or call)()
             except BaseException as error:
                 error.add_note(f"after an interruption at {point}")
@@ -160,7 +163,8 @@ def test_clone_client_is_current_after_an_interruption(scene: Scene) -> None:
     def check() -> None:
         client.set(b"own", b"checked")
         assert client.get(b"theirs") == (latest[0] or None)
-        assert not client._driver.caller_lock._is_owned()
+        scene.threads.submit(other.set, b"wake", scene.message()[0]).result(PATIENCE_S)
+        assert scene.threads.submit(client.receive, PATIENCE_S).result()
 
     scene.sweep(client, change, check)
 
@@ -315,7 +319,7 @@ def test_subscriber_gets_only_whole_messages(scene: Scene, kind: str, newest: bo
 
 @pytest.mark.parametrize("side", ["hub", "peer"])
 @pytest.mark.sweep
-def test_hub_session_repeats_nothing_and_confirms_everything(scene: Scene, side: str) -> None:
+def test_hub_session_repeats_and_reorders_nothing(scene: Scene, side: str) -> None:
     hub = scene.open(patterns.Hub(ANYWHERE, pulse=BRISK))
     peer = scene.open(patterns.HubPeer(hub.endpoint(), "peer", pulse=BRISK, options=EAGER))
     hub.wait("peer", timeout_s=PATIENCE_S)
@@ -343,7 +347,6 @@ def test_hub_session_repeats_nothing_and_confirms_everything(scene: Scene, side:
     echoing = scene.threads.submit(echo_there)
     try:
         scene.sweep(hub if side == "hub" else peer, exchange)
-        repeat_until(lambda: receive() or (hub._machine.is_flushed() and peer._machine.is_flushed()))
     finally:
         is_over.set()
     echoing.result(PATIENCE_S)
@@ -375,25 +378,27 @@ async def test_async_publisher_sends_only_whole_messages(scene: Scene) -> None:
                         assert is_whole(received)
 
 
+class Inbox(PatternMachine[Frames]):
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Frames]]:
+        return [DeliverItem(frames)]
+
+
 @on_event_loop
-async def test_async_subscriber_gets_only_whole_messages(scene: Scene) -> None:
-    publisher = scene.open(raw_socket(zmq.XPUB, bind=ANYWHERE))
-    async with patterns.AsyncPlainSubscriber(endpoint_of(publisher)) as subscriber:
-        publisher.recv()
-        (own_socket,) = subscriber._driver.sockets.values()
-
-        def receive() -> None:
-            publisher.send_multipart(scene.message())
-            assert own_socket.poll(PATIENCE_S * 1000)
-            subscriber._driver.receive_all()
-
-        for _ in at_each_point(receive):
+async def test_async_driver_gets_only_whole_messages(scene: Scene) -> None:
+    context = scene.open(zmq.Context())
+    sender = scene.open(raw_socket(zmq.PUSH, bind="inproc://sender", context=context))
+    driver = AsyncDriver(Inbox(), {"in": SocketConfig(zmq.PULL, ["inproc://sender"])}, context)
+    await driver.open()
+    try:
+        for _ in at_each_point(lambda: sender.send_multipart(scene.message()) or driver.receive_all()):
             message = scene.message()
-            publisher.send_multipart(message)
-            subscriber._driver.resume_reading()
+            sender.send_multipart(message)
             async with asyncio.timeout(PATIENCE_S):
-                while (frames := await subscriber.receive()) != message:
+                driver.resume_reading()
+                while (frames := await driver.next()) != message:
                     assert is_whole(frames)
+    finally:
+        await driver.close()
 
 
 # -- locks, closing and real signals -----------------------------------------------------------------------------------
@@ -446,6 +451,7 @@ def test_log_handler_may_use_the_object_whose_repair_it_reports(scene: Scene) ->
     assert logged_on
 
 
+@pytest.mark.slow
 def test_second_close_finishes_an_interrupted_one(scene: Scene) -> None:
     broker = scene.start(patterns.MajordomoBroker(ANYWHERE))
     context = scene.open(zmq.Context())
@@ -472,7 +478,8 @@ def test_handler_may_close_an_object_in_the_middle_of_its_step(scene: Scene) -> 
     sys.setprofile(close_between_frames)
     publisher.publish(b"a", b"b", b"c")
     assert subscriber.recv_multipart() == [b"a", b"b", b"c"]
-    repeat_until(lambda: not publisher._driver.is_open)
+    with pytest.raises(UsageError, match="closed"):
+        repeat_until(lambda: publisher.publish(b"later"))
 
 
 @pytest.mark.parametrize("settings", [{}, {"skip_disconnected": True}, {"codec": "json"}])

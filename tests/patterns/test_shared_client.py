@@ -133,7 +133,7 @@ def test_errors_reach_the_thread_that_made_them() -> None:
 def test_forgotten_client_is_closed_once_no_request_is_pending() -> None:
     with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server:
         client = SharedClient(endpoint_of(server), timeout_s=60.0)
-        thread = client._thread
+        (thread,) = (thread for thread in threading.enumerate() if thread.name == "shared-client")
         answer = client.submit(b"x")
         del client
         gc.collect()

@@ -63,7 +63,7 @@ class Scene:
         self.threads = threads
         self.machine = Inbox()
         self.driver = BlockingDriver(self.machine, {"in": SocketConfig(zmq.DEALER, ["inproc://peer"])}, context)
-        self._lock = self.driver._socket_lock
+        self._lock = self.driver.socket_lock
 
     def asleep(self, call: Callable[..., Any], *arguments: object) -> Future[Any]:
         """Start a call on another thread, and return once some thread polls the sockets."""
