@@ -97,8 +97,11 @@ class _PlainPublisher(Listener[None]):
         """Return how many subscriptions match ``topic``, or how many there are in all."""
         if topic is not None:
             check_frames([topic])
-        self._driver.receive_all()
+        self._read_subscriptions()
         return self._machine.count(topic)
+
+    def _read_subscriptions(self) -> None:
+        self._driver.receive_all()
 
     def _condition(self, topic: bytes | None, count: int) -> Callable[[], bool]:
         """Check the arguments of ``wait``, and return a function that tells whether the wait is over."""
@@ -130,8 +133,27 @@ class PlainPublisher(_PlainPublisher, BlockingHandle[None]):
 
     def wait(self, topic: bytes | None = None, count: int = 1, timeout_s: float | None = WAIT_S) -> None:
         """Wait for ``count`` subscriptions that match ``topic``, or for any. Raises ``RequestTimeout``."""
-        if not self._driver.wait_until(self._condition(topic, count), self._driver.deadline_after(timeout_s)):
-            raise self._driver.wait_error(timeout_s, self._describe_missing(topic, count))
+        driver = self._driver
+        driver.deadline_after(timeout_s)  # This checks the argument.
+        is_done = self._condition(topic, count)
+        if is_done():
+            return
+        outcomes: list[bool] = []
+
+        def wait(until: float, is_ended: Callable[[], object]) -> None:
+            outcomes.append(driver.wait_until(lambda: bool(is_ended()) or is_done(), until))
+
+        driver.serve(wait, timeout_s)
+        if driver.is_stopped or not any(outcomes):
+            raise driver.wait_error(timeout_s, self._describe_missing(topic, count))
+
+    def _read_subscriptions(self) -> None:
+        def read(until: float, is_ended: Callable[[], object]) -> None:
+            self._driver.receive_all()
+            self._driver.catch_up()
+
+        # ZeroMQ reports each subscription only once, so Ctrl-C must not come between reading and counting it.
+        self._driver.serve(read, for_s=0)
 
 
 @exported_from("zmesh.patterns")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -144,6 +145,12 @@ class _CloneCalls:
             if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
                 change.resend_at = now + self._pulse.heartbeat_s
                 change.give_up_at = now + self.timeout_s
+
+    def fail_forgotten(self, call_ids: Sequence[int]) -> list[Effect[bool]]:
+        """Fail those of the calls that have ended here, although an interruption has lost their result."""
+        open_ids = {*self.snapshot_deadlines, *(change.call_id for change in self.changes.values())}
+        reason = "an exception in another thread has lost the server's reply, so the call may or may not have succeeded"
+        return [ReportError(RequestTimeout(reason), call_id) for call_id in call_ids if call_id not in open_ids]
 
     def fail_overdue(self, now: float) -> list[Effect[bool]]:
         late = [change for change in self.changes.values() if now >= change.give_up_at]
@@ -302,7 +309,7 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def interrupted(self, now: float, damage: Interruption) -> list[Effect[bool]]:
         """Load a new snapshot, because an update may have been lost, or applied in part."""
-        return self._reload(now)
+        return [*self._reload(now), *self._calls.fail_forgotten(damage.waiting_call_ids)]
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
         effects = self._calls.fail_overdue(now)

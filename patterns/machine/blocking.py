@@ -286,6 +286,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._pending_call_ids.pop(call_id, None)
         return _item_or_raise(self._outcome_by_call_id.pop(call_id))
 
+    def _waiting_call_ids(self) -> list[int]:
+        ended = {*self._outcome_by_call_id, *self._abandoned_call_ids}
+        return [call_id for call_id in self._pending_call_ids if call_id not in ended]
+
     def _cancel_abandoned_calls(self) -> None:
         for call_id in self._abandoned_call_ids:
             has_finished = self._outcome_by_call_id.pop(call_id, None) is not None

@@ -455,8 +455,12 @@ class Driver(ABC, Generic[Item]):
             pattern_socket.skip_partial_message()
         if self.is_open:
             unread = [outcome.item for outcome in self._unread_outcomes() if isinstance(outcome, DeliverItem)]
-            self.perform(self._machine.interrupted(self._now(), Interruption(torn, unread)))
+            self.perform(self._machine.interrupted(self._now(), Interruption(torn, unread, self._waiting_call_ids())))
         self._needs_repair = False
+
+    def _waiting_call_ids(self) -> list[int]:
+        """Return the calls that other threads are waiting for. Only a blocking driver has such threads."""
+        return []
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 

@@ -79,6 +79,8 @@ class Interruption(NamedTuple):
     reopened: Sequence[str]
     # These delivered items still wait for the driver's ``next`` method.
     unread: Sequence[Any]
+    # Other threads still wait for the results of these calls.
+    waiting_call_ids: Sequence[int] = ()
 
 
 class ReceiverFull(Exception):

@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from random import Random
 from types import FrameType
 from typing import Any
 
@@ -27,9 +28,11 @@ from tests.patterns.peers import endpoint_of, free_endpoint_of_four, on_event_lo
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S
 from zmesh import patterns
 from zmesh.patterns import PeerMessage, UsageError
+from zmesh.patterns.clone.client_machine import CloneClientMachine
+from zmesh.patterns.clone.messages import Update
 from zmesh.patterns.machine.asynchronous import AsyncDriver
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
-from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, PatternMachine
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Interruption, PatternMachine, ReportError
 from zmesh.patterns.machine.sockets import SocketConfig
 
 # An interruption can drop the last reference to a socket pair that was about to be used.
@@ -169,6 +172,16 @@ def test_clone_client_is_current_after_an_interruption(scene: Scene) -> None:
     scene.sweep(client, change, check)
 
 
+def test_clone_client_fails_a_call_whose_confirmation_an_interruption_has_lost() -> None:
+    machine = CloneClientMachine(1, bytes(16), random=Random(0))
+    machine.start(0.0)
+    machine.change(0.0, 1, Update(b"key", uuid=bytes(16), value=b"value"))
+    machine.wait_until_complete(0.0, 2)
+
+    effects = machine.interrupted(0.0, Interruption([], [], waiting_call_ids=[1, 2, 3]))
+    assert [effect.call_id for effect in effects if isinstance(effect, ReportError)] == [3]
+
+
 @pytest.mark.slow
 def test_pipeline_works_after_an_interruption(scene: Scene) -> None:
     pulse = patterns.Pulse(0.01, 0.05)  # A worker that was dropped returns after the silence.
@@ -290,6 +303,22 @@ def test_publisher_sends_only_whole_messages(scene: Scene) -> None:
         assert publisher.subscriptions() == 1
 
     scene.sweep(publisher, lambda: publisher.publish(*scene.message()), check)
+
+
+@pytest.mark.parametrize("method", ["subscriptions", "wait"])
+def test_publisher_counts_a_subscription_that_arrives_during_an_interruption(scene: Scene, method: str) -> None:
+    context = scene.open(zmq.Context())
+    publisher = scene.open(patterns.PlainPublisher("inproc://news", context=context))
+    subscriber = scene.open(raw_socket(zmq.SUB, connect="inproc://news", context=context))
+    topics: list[bytes] = []
+
+    def subscribe() -> None:
+        topics.append(scene.message()[0])
+        subscriber.subscribe(topics[-1])
+        getattr(publisher, method)(topics[-1])
+
+    for _ in at_each_point(subscribe):
+        publisher.wait(count=len(topics), timeout_s=PATIENCE_S)
 
 
 @pytest.mark.parametrize("newest", [False, True])
