@@ -29,7 +29,6 @@ from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.routes.readiness import Readiness, not_ready
 from zmesh.messaging.routes.router import Destination, Router
-from zmesh.messaging.rpc.failover import HedgedRequest
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, RESTARTS_TIMEOUT, SlotRequester
 from zmesh.messaging.validation import SendOptions, check_hedge, check_seconds, check_wait_for_ready
 from zmesh.registry.initial_sync import InitialSync
@@ -420,6 +419,8 @@ class Requester:
                 # No agent is left to try. An earlier agent's error explains the failure better.
                 raise earlier_error or error from None
             if settings.idempotent:
+                from zmesh.messaging.rpc.failover import HedgedRequest  # Only idempotent requests load this.
+
                 # ``HedgedRequest`` makes all further attempts, so only other requests repeat this loop.
                 plan = RequestPlan(settings.hedge_after_s)
                 choose = partial(router.choose_by_id, to, self.agent_id)
