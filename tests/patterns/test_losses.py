@@ -19,6 +19,7 @@ from tests.patterns.peers import on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, echo
 from tests.support.real_meshes import until
 from zmesh.patterns import ConfigurationError, Limits
+from zmesh.patterns.binary_star import BinaryStarMachine
 from zmesh.patterns.machine.connections.backlog import Backlog, drain_thread, held_bytes
 from zmesh.patterns.machine.connections.read_ahead import ReadAhead
 from zmesh.patterns.machine.loss_reporter import LossReporter
@@ -35,7 +36,7 @@ REQUEST = [b"", b"request"]
 MAJORDOMO_REQUEST = [b"", b"MDPC01", b"echo", b"request"]
 NEWS = [b"topic", b"news"]
 SHORT_QUEUE = {zmq.SNDHWM: 1}
-# ZeroMQ does not tell how many messages a subscriber misses.
+# The count depends on ZeroMQ, which does not tell how many messages a subscriber misses, for example.
 UNKNOWN = None
 
 
@@ -45,6 +46,8 @@ class Scene:
     def __init__(self, is_async, stack):
         self.is_async = is_async
         self.subject = None
+        # With 0, a blocking service only polls. Otherwise, it takes the path of ``run()``.
+        self.run_for_s = 0
         self._is_closed = False
         self._stack = stack
         self._context = stack.enter_context(zmq.Context())
@@ -83,7 +86,7 @@ class Scene:
             if not self.is_async and hasattr(self.subject, "serve"):
                 self.subject.serve(handle, for_s=0)
             elif not self.is_async and hasattr(self.subject, "run"):
-                self.subject.run(0)
+                self.subject.run(self.run_for_s)
             return condition()
 
         await until(run_and_check, "the object has handled its messages")
@@ -268,6 +271,24 @@ async def closing_with_unconfirmed_messages(scene, name):
     return 2
 
 
+async def closing_with_buffered_parts(scene, name):
+    broker = scene.socket(zmq.ROUTER, FRONT, binds=True, capacity=1)
+    await scene.open(name, FRONT, "service", version=2, pulse=CALM, options={zmq.LINGER: 1})
+    send(broker, [broker.recv_multipart()[0], b"MDPW02", b"\x02", b"client", b"", b"request"])
+    handled = []
+
+    def stream(frames):
+        for _ in range(1500):
+            scene.subject.send_part(b"part")
+        handled.append(frames)
+        return b"end"
+
+    if scene.is_async:
+        scene.serve_in_background(stream)
+    await scene.run_until(lambda: handled, stream)
+    return UNKNOWN
+
+
 QUEUES = ["ParanoidPirateQueue", "MajordomoBroker", "RequestProxy"]
 LOSSES = [
     (too_many_requests, QUEUES, "waiting="),
@@ -282,6 +303,7 @@ LOSSES = [
     (closing_with_unread_requests, SERVERS, "dropped 3 message(s) that it had not answered"),
     (closing_with_a_busy_worker, ["ParanoidPirateQueue"], "stop its senders first"),
     (closing_with_unread_messages, FORWARDERS, "dropped 3 message(s) that it had not answered or forwarded"),
+    (closing_with_buffered_parts, ["MajordomoWorker"], "zmq.LINGER"),
     (closing_with_unconfirmed_messages, ["HubPeer"], "zmq.LINGER"),
 ]
 
@@ -312,6 +334,29 @@ async def test_an_idle_proxy_closes_without_a_warning(is_async, name, caplog):
         await open_forwarder(scene, name)
         await scene.close()
     assert (scene.dropped(), caplog.messages) == (0, [])
+
+
+@on_event_loop
+async def test_a_blocking_publisher_warns_between_calls_and_counts_each_time_that_a_queue_fills(caplog):
+    async with scene_of(False) as scene:
+        await scene.open("PlainPublisher", BACK, waiting=1)
+        subscriber = scene.socket(zmq.SUB, BACK, capacity=1)
+        for count in (1, 2):
+            await until(lambda count=count: scene.subject.publish(*NEWS) or scene.dropped() == count, "it is full")
+            await until(lambda: "raise waiting=" in caplog.text, "the background thread has logged the loss")
+            received(subscriber)
+
+
+def test_closing_drops_requests_only_on_the_active_binary_star_server():
+    server = BinaryStarMachine(is_primary=True, started_at_ms=1)
+    server.start(0.0)
+    unread = [("clients", [b"client", *REQUEST]), ("peer", [b"status"])]
+    assert server.count_unfinished(unread) == 0
+    for now in range(1, 10):
+        server.handle_timeout(now)
+    # The peer has been silent, so this request makes the server active.
+    server.receive(9.0, *unread[0])
+    assert server.count_unfinished(unread) == 2
 
 
 @on_event_loop
@@ -438,6 +483,7 @@ async def forward(scene, sender, receiver, messages):
 async def test_a_proxy_that_is_32_mib_behind_warns_and_drops_nothing(is_async, name, count, warns, caplog):
     async with scene_of(is_async) as scene:
         ends = await open_forwarder(scene, name)
+        scene.run_for_s = 0.01
         assert await forward(scene, *ends, numbered(count, MIB)) == list(range(count))
         await scene.close()
     assert ["is 32 MiB behind" in line and "max_backlog_bytes=" in line for line in caplog.messages] == [True] * warns
@@ -481,6 +527,32 @@ async def test_a_flood_is_discarded_unread_and_in_whole_messages(is_async):
         numbers = await forward(scene, *ends, messages)
     assert numbers[-4:] == list(range(numbers[-1] - 3, numbers[-1] + 1))
     assert numbers[-1] < 40
+
+
+@both_forms
+@on_event_loop
+async def test_a_proxy_continues_with_its_backlog_although_its_socket_is_empty(is_async):
+    async with scene_of(is_async) as scene:
+        client, server = await open_forwarder(scene, "RequestProxy")
+        drain_thread.stop()
+        send(client, *numbered(3000, 300))
+        # Each reply makes the proxy look at the clients' socket.
+        send(server, *[[b"absent client", b"reply"]] * 3)
+        if not is_async:
+            scene.subject.run(0)
+            running = asyncio.create_task(asyncio.to_thread(scene.subject.run))
+        try:
+            await until(lambda: scene.subject.statistics().requests == 3001, "all requests are forwarded")
+        finally:
+            if not is_async:
+                scene.subject.stop()
+                await running
+
+
+def test_each_step_forwards_a_message_even_after_a_drop():
+    with zmq.Context() as context, context.socket(zmq.SUB) as socket:
+        read_ahead = ReadAhead(socket, socket.recv_multipart, Backlog(MIB), MIB, LossReporter())
+        assert [read_ahead.count_per_step(first) for first in ([bytes(MIB)], (), NEWS)] == [1, 2, 33]
 
 
 def test_without_a_limit_small_messages_are_read_ahead_only_after_two_seconds_and_then_not_again():
