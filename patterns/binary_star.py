@@ -459,8 +459,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def count_unfinished(self, unread: Unread) -> int:
         if self.state is not BinaryStarState.ACTIVE:
-            return self.queue.unanswered
-        return self.queue.unanswered + sum(1 for socket, _ in unread if socket == CLIENTS)
+            return self.queue.count_at_close()
+        return self.queue.count_at_close() + sum(1 for socket, _ in unread if socket == CLIENTS)
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
         """Drop the request, which the client will retry."""

@@ -661,4 +661,4 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
 
     def count_unfinished(self, unread: Unread) -> int:
         # A ping has only two frames.
-        return self.queue.unanswered + sum(1 for _, frames in unread if len(frames) > 2)
+        return self.queue.count_at_close() + sum(1 for _, frames in unread if len(frames) > 2)

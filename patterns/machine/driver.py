@@ -563,6 +563,8 @@ class Driver(ABC, Generic[Item]):
 
     def _close_sockets(self) -> None:
         self._uninterrupted(self._count_unfinished)
+        # Log while the sockets are still open, because a log handler may publish through this very object.
+        self.losses.flush()
         for name, pattern_socket in list(self._sockets.items()):
             try:
                 pattern_socket.flush_for(pattern_socket.config.linger_s)
@@ -583,7 +585,6 @@ class Driver(ABC, Generic[Item]):
             context.term()
             for pattern_socket in self._all_sockets.values():
                 pattern_socket.finish_lingering()
-        self.losses.flush()
 
     # -- forks ---------------------------------------------------------------------------------------------------------
 

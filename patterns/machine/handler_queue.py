@@ -42,6 +42,7 @@ class HandlerQueue(Generic[Request]):
         self._placeholder = placeholder
         self._unread_placeholders = 0
         self._reply_count = 0
+        self._reported_at_close = 0
 
     def admit(self, client: bytes) -> bool:
         """Count a new request, or return False if it must be dropped."""
@@ -82,7 +83,15 @@ class HandlerQueue(Generic[Request]):
             if self.take() is None:
                 return
         self.unanswered -= 1
-        self._losses.add(ABANDONED)
+        if self._reported_at_close:
+            self._reported_at_close -= 1
+        else:
+            self._losses.add(ABANDONED)
+
+    def count_at_close(self) -> int:
+        """Return how many requests closing drops. They do not count again when their handlers are cancelled."""
+        self._reported_at_close = self.unanswered
+        return self.unanswered
 
     def discard(self, count: int) -> None:
         """Forget admitted requests that the caller holds."""

@@ -347,6 +347,16 @@ async def test_a_blocking_publisher_warns_between_calls_and_counts_each_time_tha
             received(subscriber)
 
 
+@both_forms
+@on_event_loop
+async def test_a_log_handler_can_publish_the_warnings_of_its_closing_publisher(is_async, caplog):
+    async with scene_of(is_async) as scene:
+        await slow_subscriber(scene, "PlainPublisher")
+        with caplog.filtering(lambda record: scene.subject.publish(b"log", record.getMessage().encode()) or True):
+            await scene.close()
+    assert "raise waiting=" in caplog.text
+
+
 def test_closing_drops_requests_only_on_the_active_binary_star_server():
     server = BinaryStarMachine(is_primary=True, started_at_ms=1)
     server.start(0.0)
@@ -359,8 +369,9 @@ def test_closing_drops_requests_only_on_the_active_binary_star_server():
     assert server.count_unfinished(unread) == 2
 
 
+@pytest.mark.parametrize("closes_at_once", [False, True])
 @on_event_loop
-async def test_cancelling_a_server_reports_the_requests_of_its_handlers(caplog):
+async def test_cancelling_a_server_reports_the_requests_of_its_handlers_once(closes_at_once, caplog):
     started = []
 
     async def hang(frames):
@@ -372,9 +383,12 @@ async def test_cancelling_a_server_reports_the_requests_of_its_handlers(caplog):
         serving = scene.serve_in_background(hang)
         await scene.run_until(lambda: len(started) == 2)
         serving.cancel()
-        # Nothing but the driver's timer logs this warning.
-        await scene.run_until(lambda: "dropped 2 request(s), because serve() ended" in caplog.text)
-    assert scene.dropped() == 2
+        if closes_at_once:
+            await scene.close()
+        else:
+            # Nothing but the driver's timer logs this warning.
+            await scene.run_until(lambda: "dropped 2 request(s), because serve() ended" in caplog.text)
+    assert (scene.dropped(), len(caplog.messages)) == (2, 1)
 
 
 @both_forms
@@ -537,7 +551,7 @@ async def test_a_proxy_continues_with_its_backlog_although_its_socket_is_empty(i
         drain_thread.stop()
         send(client, *numbered(3000, 300))
         # Each reply makes the proxy look at the clients' socket.
-        send(server, *[[b"absent client", b"reply"]] * 3)
+        send(server, *[[b"absent client", b"reply"]] * 2)
         if not is_async:
             scene.subject.run(0)
             running = asyncio.create_task(asyncio.to_thread(scene.subject.run))

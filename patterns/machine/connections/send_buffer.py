@@ -93,7 +93,9 @@ class SendBuffer:
 
     def discard(self) -> None:
         """Drop the buffered messages, because the socket is closing."""
-        self._losses.add(NOT_FLUSHED, sum(map(len, self._queues.values())))
+        count = sum(map(len, self._queues.values()))
+        if count:
+            self._losses.add_and_log(NOT_FLUSHED, count)
         self._queues.clear()
         self._bytes_by_peer.clear()
         self._size_bytes = 0
