@@ -145,7 +145,9 @@ class DrainThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller is running on the drain thread."""
-        return threading.current_thread().name == THREAD_NAME
+        # A finalizer may ask on a thread that ``threading`` does not know, which ``current_thread`` would list forever.
+        ident = threading.get_ident()
+        return any(thread.ident == ident and thread.name == THREAD_NAME for thread in threading.enumerate())
 
     def add(self, drain: Callable[[], None]) -> None:
         with self._lock:
