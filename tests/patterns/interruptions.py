@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dis
 import gc
+import inspect
 import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from zmesh import patterns
@@ -38,8 +39,9 @@ class _Interrupter:
 
     def _observe(self, frame: FrameType, event: str, argument: Any) -> None:
         code = frame.f_code
-        # A generator that is being closed runs no handler before its ``finally`` block.
-        is_start = event == "call" and dis.opname[code.co_code[frame.f_lasti]] == "RESUME"
+        # A generator that is being closed runs no handler, and is reported like one that is resumed.
+        is_resumed = code.co_flags & inspect.CO_GENERATOR and frame.f_lasti > _first_resume(code)
+        is_start = event == "call" and not is_resumed
         if not (is_start or event == "c_return") or not self._is_in_scope(frame):
             return
         caller = frame.f_back
@@ -51,6 +53,8 @@ class _Interrupter:
             raise self._error
 
     def _is_in_scope(self, frame: FrameType | None) -> bool:
+        if is_in_pyzmq_traceback(frame):
+            return False
         is_within = False
         while frame is not None:
             # Python discards the exceptions of finalizers and of weak references' callbacks.
@@ -59,6 +63,15 @@ class _Interrupter:
             is_within = is_within or frame.f_code.co_filename.startswith(PACKAGE)
             frame = frame.f_back
         return is_within
+
+
+def is_in_pyzmq_traceback(frame: FrameType | None) -> bool:
+    """From Python 3.12, pyzmq runs Python code to create an entry of a traceback, and discards its exceptions."""
+    return frame is not None and frame.f_code.co_filename.endswith("_zmq.py")
+
+
+def _first_resume(code: CodeType) -> int:
+    return 2 * code.co_code[::2].index(dis.opmap["RESUME"])
 
 
 def at_each_point(call: Callable[[], object], error: type[BaseException] = CtrlC) -> Iterator[str]:

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 import zmq
 
-from tests.patterns.interruptions import CtrlC, at_each_point
+from tests.patterns.interruptions import CtrlC, at_each_point, is_in_pyzmq_traceback
 from tests.patterns.peers import endpoint_of, free_endpoint_of_four, on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S
 from zmesh import patterns
@@ -546,16 +546,20 @@ def test_busy_object_raises_the_exception_of_every_real_signal(scene: Scene, kin
     client = scene.open(raw_socket(zmq.DEALER))
     client.set(zmq.RECONNECT_IVL, 1)
     client.connect(server.endpoint())
-    signals: list[None] = []
+    signals: list[str] = []
 
-    def interrupt(*_: object) -> None:
-        signals.append(None)
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        if is_in_pyzmq_traceback(frame):
+            signal.setitimer(signal.ITIMER_REAL, 0.001)
+            return
+        signals.append(repr(frame))
         raise CtrlC
 
     def serve_until_signal(number: int) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.00001 * (number + 1))
         while len(signals) == number:
             serve()
+        pytest.fail(f"the exception was swallowed at {signals[-1]}")
 
     before = signal.signal(signal.SIGALRM, interrupt)
     gc.disable()  # The finalizers of other tests' garbage could swallow a signal.
