@@ -95,11 +95,14 @@ class _Call:
         self.is_done = False
         self.finished = threading.Lock()
         self.finished.acquire()
+        self._thread = threading.Thread(target=self._run, name="zmesh-patterns", daemon=True)
 
     def start(self) -> None:
-        # If the work logged on this bare thread, ``threading`` would list the thread forever.
+        # If the work or a finalizer logged on this bare thread, ``threading`` would list the thread forever.
+        thread = self._thread
+        del self._thread  # Freeing a ``Thread`` runs a callback, which could swallow a signal on the main thread.
         try:
-            threading.Thread(target=self._run, name="zmesh-patterns", daemon=True).start()
+            thread.start()
         except RuntimeError:
             self._run()
 

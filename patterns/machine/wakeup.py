@@ -34,7 +34,8 @@ class WakeupDescriptor:
         self._watched: tuple[tuple[int, ...], float] = _NOTHING_WATCHED
         self._is_set = False
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="zmesh-patterns-wakeup", daemon=True)
+        self._polling_lock = threading.RLock()  # The thread holds this for as long as it uses the descriptors.
+        self._thread = threading.Thread(target=self._run_locked, name="zmesh-patterns-wakeup", daemon=True)
         self._thread.start()
 
     def fileno(self) -> int:
@@ -62,11 +63,17 @@ class WakeupDescriptor:
         self._is_closed = True
         with suppress_system_errors():
             self._user_end.send(b"\0")
-        # The garbage collector may call ``close`` on the polling thread, and a thread cannot join itself.
-        if self._thread is not threading.current_thread():
-            self._thread.join()
+        # The garbage collector may call ``close`` on any thread. ``join`` would fail on the polling thread, and would
+        # register a thread that ``threading`` does not know.
+        if self._thread.is_alive():
+            with self._polling_lock:
+                pass
         self._user_end.close()
         self._thread_end.close()
+
+    def _run_locked(self) -> None:
+        with self._polling_lock:
+            self._run()
 
     def _run(self) -> None:
         own = self._thread_end.fileno()
