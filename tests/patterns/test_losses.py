@@ -525,16 +525,16 @@ async def test_max_backlog_bytes_keeps_only_the_newest_messages(is_async, name, 
 @both_forms
 @on_event_loop
 async def test_large_messages_behind_small_ones_do_not_escape_max_backlog_bytes(is_async):
-    messages = [*numbered(3, 0), *numbered(20, MIB)[3:]]
+    messages = [*numbered(3, 0), *numbered(14, MIB)[3:]]
     async with scene_of(is_async) as scene:
         ends = await open_forwarder(scene, "PublicationProxy", max_backlog_bytes=4 * MIB + 4000)
-        assert await forward(scene, *ends, messages) == [0, 1, 2, 3, 16, 17, 18, 19]
+        assert await forward(scene, *ends, messages) == [0, 1, 2, 3, 10, 11, 12, 13]
 
 
 @both_forms
 @on_event_loop
 async def test_a_flood_is_discarded_unread_and_in_whole_messages(is_async):
-    # A read gives up after it has dropped 32 MiB. The small messages have more frames than are discarded at once.
+    # A read gives up after it has dropped 8 MiB. The small messages have more frames than are discarded at once.
     messages = [*numbered(40, MIB), *numbered(70_000, 0)[40:]]
     async with scene_of(is_async) as scene:
         ends = await open_forwarder(scene, "PublicationProxy", max_backlog_bytes=4 * MIB + 4000)

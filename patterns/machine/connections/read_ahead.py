@@ -30,7 +30,8 @@ SMALL_MESSAGE_BYTES: Final = 256
 SMALL_BURST_S: Final = 2.0
 PAUSE_FACTOR: Final = 20
 # If one read drops this much without reaching the end of ZeroMQ's queue, the senders are even faster than reading.
-FLOOD_BYTES: Final = 32 * 1024 * 1024
+# ZeroMQ's queue grows during such a read, so this must be small. The proxy then forwards as much before it reads again.
+FLOOD_BYTES: Final = 8 * 1024 * 1024
 # In a flood, the proxy returns to its other work after discarding this many frames.
 MAX_DISCARDED_FRAMES: Final = 200_000
 
@@ -64,8 +65,8 @@ class ReadAhead:
         self._receive = receive
         self._losses = losses
         self._paused_until = -math.inf
-        # This is true from the start of a flood until the backlog is empty.
-        self._is_flooded = False
+        # A flood lasts until the backlog has shrunk to this size. Without a flood, it is infinite.
+        self._flood_ends_at_bytes = math.inf
 
     def count_per_step(self, first: Frames) -> int:
         """Return how many messages to receive in a step, including ``first``, which is empty if it was dropped."""
@@ -95,7 +96,7 @@ class ReadAhead:
             self._paused_until = now + PAUSE_FACTOR * (time.monotonic() - now)
 
     def _read_with_limit(self) -> None:
-        if self._is_flooded and self.backlog:
+        if self.backlog and self.backlog.size_bytes > self._flood_ends_at_bytes:
             self._discard_waiting()
             return
         dropped_bytes = 0
@@ -103,7 +104,7 @@ class ReadAhead:
         while has_more and dropped_bytes < FLOOD_BYTES:
             has_more = self.backlog.read(self._receive, STEP_BYTES)
             dropped_bytes += self.backlog.trim()
-        self._is_flooded = has_more
+        self._flood_ends_at_bytes = self.backlog.size_bytes - FLOOD_BYTES if has_more else math.inf
 
     def _discard_waiting(self) -> None:
         """Drop what waits in ZeroMQ, frame by frame, which is several times faster than receiving messages.
