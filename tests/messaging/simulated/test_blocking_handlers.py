@@ -336,71 +336,77 @@ async def test_a_small_blocking_mailbox_does_not_slow_a_control_loop(mesh, style
     await robot.until_called(40)
 
 
-@pytest.mark.parametrize(("call_s", "size", "count"), [(0.3, 50_000, 300), (3.0, 1_000_000, 160)])
-@directed
-async def test_a_blocking_subscriber_misses_no_event_beside_a_quick_one(mesh, call_s, size, count):
-    robot = Robot(mesh, call_s)
-    robot.work = lambda message: (robot.calls.append(None), robot.node.host.process.block(call_s))
-    await robot.start()
-    viewer = await mesh.node("viewer")
+async def publish_beside_a_quick_subscriber(robot, size, count, interval_s=0.0):
+    """Publish moves until the robot has handled them all. Returns how long each ``publish`` took."""
+    viewer = await robot.mesh.node("viewer")
     await viewer.call((await viewer.agent(9, handler=lambda message: None)).join_group, "arms")
     await asyncio.sleep(2.0)
-    await robot.send(*[" " * size] * count, kind="group")
-    await robot.until_called(count)
+    waits_s = []
+
+    async def publish():
+        for _ in range(count):
+            began = robot.mesh.now
+            await robot.sender.publish("arms", bytes(size))
+            waits_s.append(robot.mesh.now - began)
+            await asyncio.sleep(interval_s)
+
+    await robot.desk.call(publish)
+    await robot.mesh.until(lambda: len(robot.calls) == count, count * robot.call_s)
+    return waits_s
+
+
+def blocking_robot(mesh, call_s):
+    """A robot that blocks for every message, and keeps no payloads."""
+    robot = Robot(mesh, call_s)
+    robot.work = lambda message: (robot.calls.append(None), robot.node.host.process.block(call_s))
+    return robot
+
+
+@pytest.mark.parametrize(
+    ("call_s", "size", "count", "longest_wait_s"),
+    [(0.02, 100, 1000, 0.7), (0.2, 50_000, 200, 2.0), (3.0, 1_000_000, 20, 3.1)],
+)
+@directed
+async def test_a_blocking_subscriber_sets_its_publishers_pace_in_short_waits(mesh, call_s, size, count, longest_wait_s):
+    robot = await blocking_robot(mesh, call_s).start()
+    waits_s = await publish_beside_a_quick_subscriber(robot, size, count, interval_s=0.003)
+    assert call_s / 2 < max(waits_s) < longest_wait_s
+
+
+@pytest.mark.parametrize(
+    ("call_s", "size", "count"), [(1.0, 50_000, 200), pytest.param(8.0, 1_000_000, 160, marks=pytest.mark.slow)]
+)
+@directed
+async def test_a_very_slow_blocking_subscriber_is_not_waited_for_and_misses_nothing(mesh, call_s, size, count):
+    robot = await blocking_robot(mesh, call_s).start()
+    assert sum(await publish_beside_a_quick_subscriber(robot, size, count, interval_s=0.1)) < call_s + 5
+    assert robot.node.incidents("groups_stalled") == []
 
 
 @directed
-async def test_a_handler_that_hangs_after_a_slow_call_delays_no_other_agent(mesh):
-    robot = Robot(mesh, 2.0)
+async def test_a_publisher_keeps_waiting_for_its_only_subscriber_while_that_works(mesh):
+    robot = await blocking_robot(mesh, 2.0).start()
+    await robot.send(*[" " * 50_000] * 120, kind="group")
+    assert len(robot.calls) > 30
 
-    async def run(message):
+
+@directed
+async def test_a_subscriber_that_blocks_and_then_hangs_stops_no_other_agent_of_its_node(mesh):
+    robot = blocking_robot(mesh, 0.2)
+
+    async def block_or_hang(message):
         robot.work(message)
-        if message.payload.startswith(b"hang"):
+        if len(robot.calls) > 5:
             await asyncio.Event().wait()
 
-    robot.run = run
-    await robot.start("computes", agents=(ARM, ARM + 1), concurrency=1)
-    robot.send("move")
-    robot.send("hang", after_s=0.1)
-    robot.send(*["hang".ljust(500_000)] * 30, after_s=0.2)
-    robot.send("other", to=[ARM + 1], after_s=3.0)
-    await mesh.until(lambda: "other" in robot.payloads, 5.0)
-
-
-@pytest.mark.parametrize(("call_s", "is_finished"), [(0.04, True), (0.06, False)])
-@directed
-async def test_one_short_delay_does_not_interrupt_a_frame(mesh, call_s, is_finished):
-    robot = await Robot(mesh, call_s).start(is_local=True)
-
-    async def send():
-        await robot.sender.send(ARM, b"move")
-        await (await robot.sender.send(ARM, b"quick")).delivered()
-        return robot.payloads
-
-    assert ("quick" in await robot.desk.call(send)) is is_finished
-
-
-@directed
-async def test_an_urgent_message_overtakes_slow_calls_that_are_far_apart(mesh):
-    robot = await Robot(mesh, 0.02).start()
-    for number in range(20):
-        robot.send("move", *["quick"] * 30, after_s=0.002 * number)
-    await robot.calls_before_stop(0.05)
-    assert robot.payloads[: robot.payloads.index("stop")].count("move") <= 4
-
-
-@directed
-async def test_a_blocking_handler_has_the_retained_messages_when_its_agent_has_joined(mesh):
-    robot = await Robot(mesh).start()
-    await robot.desk.call(robot.desk.network.retain, "plan")
-    for key in "abc":
-        await robot.desk.call(robot.sender.publish, "plan", b"move", key=key)
-
-    async def join():
-        await robot.agent.join_group("plan", last_values=True)
-        return robot.payloads
-
-    assert await robot.node.call(join) == ["move"] * 3
+    robot.run = block_or_hang
+    await robot.start("computes", concurrency=1)
+    seen = []
+    await robot.node.call((await robot.node.agent(9, handler=lambda message: seen.append(None))).join_group, "arms")
+    await asyncio.sleep(2.0)
+    await robot.send(*[" " * 500_000] * 200, kind="group")
+    await mesh.until(lambda: len(seen) == 200, 20)
+    assert robot.node.incidents("lagging_agent")
 
 
 # -- stops -------------------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, count, repeat
 from math import inf
 from types import MappingProxyType
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -548,6 +548,7 @@ class LocalMembers:
         source: GroupSource,
         replays: Mapping[int, LateJoiner] = NO_REPLAYS,
         busy_notices: BusyNotices | None = None,
+        deliver_ahead: Callable[[Any, Mailbox, Batch, int], None] | None = None,
         *,
         is_own: bool = False,
     ) -> int:
@@ -561,6 +562,7 @@ class LocalMembers:
         ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
         agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
         ``busy_notices`` tells publishers that this node is making progress while handlers work through a long batch.
+        ``deliver_ahead`` gets the source and each batch for a mailbox that takes turns (``read_ahead.py``).
         """
         # Without options, a frame is neither sealed nor durable. Without a policy, it need not be sealed either.
         if frame.options is not None or self._runtime.access.enforced_or_observed is not None:
@@ -626,6 +628,10 @@ class LocalMembers:
                 credit = slow_consumers.credit_for(agent_id, source, topic, urgent_bytes)
                 if credit is None:
                     slow_consumers.skip(agent_id, origin, first, length)
+                    continue
+                may_read_ahead = mailbox.turns.is_held and not is_replaying and credit.source is not None
+                if may_read_ahead and deliver_ahead is not None and mailbox.takes_turns and not mailbox.drops:
+                    deliver_ahead(source, mailbox, batch, frame.first)
                     continue
                 # A mailbox that drops messages when it is full needs no backpressure, unless a replay holds them.
                 if is_replaying or not mailbox.drops:

@@ -427,6 +427,11 @@ class TopicFeed:
             self._full_since = inf
         self._report_later(self)
 
+    def end_read_ahead(self) -> None:
+        """Acknowledge all that has arrived, now that none of it waits for a mailbox's turn."""
+        self.subscriber.is_read_ahead = False
+        self._report_later(self)
+
     def end(self) -> None:
         self.is_subscribed = False
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
@@ -44,6 +44,8 @@ from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.peer_subscription import PeerSubscription, RetainedReplays, TopicFeed, UndecidedFrame
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.arrivals import LastArrival
 from zmesh.messaging.protocol.frames import (
@@ -59,6 +61,9 @@ from zmesh.messaging.protocol.topic_subscriber import PROMPT_POSITIONS_S, Delive
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress
+
+if TYPE_CHECKING:
+    from zmesh.messaging.groups.backpressure.read_ahead import ReadAhead
 
 # Below this size, copying a frame is faster than creating a memoryview.
 COPIED_BYTES: Final = 2048
@@ -132,6 +137,7 @@ class Subscriptions:
         self._broadcast_positions: BoundedTable[tuple[str, int], int] = BoundedTable(MAX_ABSENT_BROADCASTERS)
         self._unregistered_senders = Newcomers(runtime)
         self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
+        self._read_ahead: ReadAhead | None = None
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
@@ -332,7 +338,9 @@ class Subscriptions:
         if self.choices.sent:
             self.choices.check_publisher(feed.origin)
         # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
-        held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices)
+        held_bytes = self._members.deliver(
+            feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices, self._deliver_ahead
+        )
         if held_bytes:
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
@@ -342,6 +350,14 @@ class Subscriptions:
                 held_bytes = observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays)
                 if held_bytes:
                     feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
+
+    def _deliver_ahead(self, feed: TopicFeed, mailbox: Mailbox, batch: Batch, first: int) -> None:
+        if self._read_ahead is None:
+            # The import is deferred, because only a node whose handlers block needs it.
+            from zmesh.messaging.groups.backpressure.read_ahead import ReadAhead
+
+            self._read_ahead = ReadAhead(self._runtime, self._links, self._members.slow_consumers, self._busy_notices)
+        self._read_ahead.deliver(feed, mailbox, batch, first)
 
     # -- control messages ----------------------------------------------------------------------------------------------
 

@@ -205,6 +205,12 @@ class Mailbox:
         return bool(self.backlog) and not self._is_saturated
 
     @property
+    def takes_turns(self) -> bool:
+        """Whether a new message would wait only because a call has blocked the event loop, and not for a slot."""
+        needs_slot = self.turns.blocks_after_await and self.backlog.load >= self._concurrency - self.running
+        return self.turns.is_held and not self._is_saturated and not needs_slot
+
+    @property
     def is_waiting_for_turn(self) -> bool:
         """Whether messages wait only because a call has blocked the event loop."""
         return self.turns.is_held and self.is_about_to_start

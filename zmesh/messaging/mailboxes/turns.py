@@ -171,6 +171,10 @@ class Turns:
 
     # -- waiting for a turn --------------------------------------------------------------------------------------------
 
+    @property
+    def blocks_after_await(self) -> bool:
+        return self._start_gap_s > 0
+
     def hold_if_about_to_block(self) -> None:
         """Hold the mailbox until the call that has just suspended blocks or ends, if recent calls have blocked so."""
         if self._start_gap_s and not self.is_held:

@@ -101,6 +101,7 @@ class TopicSubscriber(Generic[T]):
         "expected",
         "handlers",
         "held_bytes",
+        "is_read_ahead",
         "is_report_due",
         "known_end",
     )
@@ -134,6 +135,8 @@ class TopicSubscriber(Generic[T]):
         self._reported_arrival = 0
         # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
         self.is_report_due = False
+        # While this is set, the caller reports an earlier position by itself.
+        self.is_read_ahead = False
 
     # -- frames --------------------------------------------------------------------------------------------------------
 
@@ -316,7 +319,7 @@ class TopicSubscriber(Generic[T]):
             self._requested_below = self.known_end
             return [ReportPosition(self.expected, repair=True)]
         # Withholding the position makes the publisher wait, which provides the backpressure.
-        if self._report_at is not None and now >= self._report_at and not self.is_full:
+        if self._report_at is not None and now >= self._report_at and not (self.is_full or self.is_read_ahead):
             self._report_at = None
             self._unreported_bytes = 0
             return [ReportPosition(self.expected, repair=False)]
@@ -329,7 +332,7 @@ class TopicSubscriber(Generic[T]):
         """
         if self._repair_at is not None or self._report_at is None or self.expected is None:
             return 0
-        if self.held_bytes and self.is_full:
+        if self.is_read_ahead or (self.held_bytes and self.is_full):
             return 0
         self._report_at = None
         self._unreported_bytes = 0
@@ -347,7 +350,7 @@ class TopicSubscriber(Generic[T]):
 
     def next_deadline(self) -> float | None:
         repair_at = None if self._is_overloaded else self._repair_at
-        report_at = None if self.is_full else self._report_at
+        report_at = None if self.is_full or self.is_read_ahead else self._report_at
         if repair_at is None:
             return report_at
         return repair_at if report_at is None else min(repair_at, report_at)

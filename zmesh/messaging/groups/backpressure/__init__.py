@@ -9,6 +9,7 @@
 - ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.
 - ``wait_warnings``: names a subscriber that holds publishers back for long.
 - ``busy_notices``: reports the progress of handlers that block the event loop.
+- ``read_ahead``: acknowledges the backlog of such a handler only as it is handled.
 - ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
 - ``wait_queries``: asks other nodes whether their agents are part of a deadlock.
 - ``topic_admission``: limits how many topics a publisher has, and how fast it creates them.

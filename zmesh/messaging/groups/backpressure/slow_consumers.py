@@ -17,10 +17,6 @@ Four words describe a *slow consumer*, an agent that does not keep up:
 The limit of memory is needed because a backlog that is spread over many topics or publishers fills none of their
 windows. ``throttle_requests.py`` asks publishers to slow down.
 
-A handler that blocks the event loop *takes turns* with the sockets (``mailboxes/turns.py``). Its backlog is only the
-node's unread input, so it sets the pace of its publishers as a slow node does: the agent is full from two windows on,
-and is not skipped for that. Its credit is waived, so that publishers get an acknowledgement after each call.
-
 A subscription with ``Overflow.BLOCK`` *blocks*: it is never skipped, although the agent's other subscriptions may be.
 """
 
@@ -356,12 +352,6 @@ class SlowConsumers:
         if credit.size and source not in consumer.credits_held:
             credit.since = self._runtime.clock()
             consumer.credits_held[source] = credit
-        mailbox = self._mailboxes.get(consumer.agent_id)
-        # Testing ``is_held`` first saves other agents a call.
-        takes_turns = mailbox is not None and mailbox.turns.is_held and mailbox.is_waiting_for_turn
-        if takes_turns and source.origin.node_id != self._runtime.node_id:
-            credit.waived_bytes += size
-            return 0
         return size
 
     def _check_memory(self, consumer: Consumer) -> None:
@@ -374,13 +364,7 @@ class SlowConsumers:
             memory_bytes += messages * MESSAGE_MEMORY_BYTES + batches * BATCH_MEMORY_BYTES
             memory_bytes += min(batches, messages - batches) * ITERATORS_MEMORY_BYTES
         if memory_bytes < (MAX_MEMORY_WINDOWS - 1) * self._window_bytes:
-            was_full = consumer.is_full
             consumer.full_since = inf
-            if mailbox is not None and mailbox.is_waiting_for_turn and consumer.held_bytes >= self._buffer_bytes:
-                # Each check renews this time, so the agent never counts as stalled.
-                consumer.full_since = self._runtime.clock()
-                if not was_full:
-                    self._runtime.loop.call_soon(self._notify_checked, consumer.full_since)
         elif memory_bytes >= MAX_MEMORY_WINDOWS * self._window_bytes and not consumer.is_full:
             consumer.full_since = self._runtime.clock()
             self._runtime.loop.call_soon(self._notify_checked, consumer.full_since)
