@@ -43,7 +43,7 @@ RESIDUES = {
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
         " _ContactRecorder DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
         " LinkTicker Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
-        " _Interruption KeptFrames Absence WildcardIndex.patterns Subscriptions._broadcast_positions"
+        " SenderLag _Interruption KeptFrames Absence WildcardIndex.patterns Subscriptions._broadcast_positions"
     ),
     "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",
     "durable pairs": "SequenceNumbers",
