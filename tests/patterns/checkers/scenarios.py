@@ -446,7 +446,8 @@ async def clone(trial: Trial) -> Workload:
             # A crash may lose a confirmed change.
             if all(other == first for other in others) and (trial.has_faults or first == written):
                 return
-            require(time.monotonic() < deadline, Invariant.RESULTS, "the replicas are outdated")
+            digests = [{key: value[:2].hex() for key, value in sorted(each.items())} for each in (first, *others)]
+            require(time.monotonic() < deadline, Invariant.RESULTS, f"writer, reader and new client have {digests}")
             await asyncio.sleep(SLOW_S)
 
     return Workload(step, overload, finish)
