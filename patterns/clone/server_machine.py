@@ -306,6 +306,8 @@ class ClonePairMachine(PatternMachine[Any]):
             inner.losses = self.losses
         self._was_active = False
         self._pending = _PendingChanges()
+        # These clients have subscribed while the server was not active. The confirmation makes them load its map.
+        self._unconfirmed_topics: dict[bytes, None] = {}
 
     @property
     def is_active(self) -> bool:
@@ -375,6 +377,11 @@ class ClonePairMachine(PatternMachine[Any]):
     def _track_pending(self, now: float, socket: str, frames: Frames) -> None:
         if socket == CHANGES:
             self._pending.add(now, frames)
+        elif socket == UPDATES and frames and _is_private(topic := frames[0][1:]):
+            if frames[0][:1] == b"\1":  # The byte 1 subscribes, and 0 unsubscribes.
+                self._unconfirmed_topics[topic] = None
+            else:
+                self._unconfirmed_topics.pop(topic, None)
         elif socket == update_socket(0):
             self._pending.confirm(now, frames)
         elif socket == snapshot_socket(0):
@@ -400,6 +407,9 @@ class ClonePairMachine(PatternMachine[Any]):
         if self.client.is_complete:
             self.server.take_over(self.client.values, self.client.expires_at, self.client.number)
         effects = self.server.start(now)
+        for topic in self._unconfirmed_topics:
+            effects += self.server.receive(now, UPDATES, [b"\1" + topic])
+        self._unconfirmed_topics.clear()
         self.losses.add(UNBUFFERED, self._pending.evicted)
         for change in self._pending.take_all():
             effects += self.server.receive(now, CHANGES, change)
