@@ -423,6 +423,37 @@ async def test_messages_that_wait_only_for_their_turn_are_handled_before_a_stop(
     assert robot.payloads == moves(30)
 
 
+@pytest.mark.parametrize("after_s", [0.5, 5.0, 20.0])
+@pytest.mark.parametrize("ending", ["leave", "close"])
+@directed
+async def test_a_stop_finishes_at_most_32_frames_of_a_long_backlog(mesh, ending, after_s):
+    robot = await Robot(mesh).start()
+    for number, payload in enumerate(moves(300)):
+        robot.send(payload, after_s=number * 0.01)
+    await asyncio.sleep(after_s)
+    before = len(robot.calls)
+    await (robot.node.leave() if ending == "leave" else robot.node.call(robot.agent.close))
+    # A leaving node also gives the messages that were on their way 2 s.
+    assert len(robot.calls) - before <= 32 + (2 if ending == "close" else 12)
+
+
+@pytest.mark.parametrize("kind", ["direct", "group"])
+@directed
+async def test_a_stop_finishes_all_that_the_program_has_sent_itself(mesh, kind):
+    robot = await Robot(mesh).start(is_local=True)
+
+    async def send_and_close():
+        for payload in moves(100):
+            await (robot.sender.send(ARM, payload.encode()) if kind == "direct" else publish(payload.encode()))
+            await asyncio.sleep(0)
+        await asyncio.sleep(0.1)
+        await robot.agent.close()
+
+    publish = partial(robot.sender.publish, "arms")
+    await robot.node.call(send_and_close)
+    assert robot.payloads == moves(100)
+
+
 @directed
 async def test_a_cancelled_task_closes_its_agent_at_once(mesh):
     robot = await Robot(mesh).start()

@@ -200,7 +200,9 @@ class Memberships:
             await self._wait_for_publishers(agent.agent_id, topic, last)
             if last and agent.agent_id in self._mailboxes:
                 # A handler that never suspends has had the retained messages when this returns.
-                await self._mailboxes.finish_turns([self._mailboxes[agent.agent_id]])
+                mailbox = self._mailboxes[agent.agent_id]
+                mailbox.round_end = mailbox.delivered
+                await self._mailboxes.finish_turns([mailbox])
         finally:
             # Publishers that have not confirmed yet are asked to start the subscription at this moment.
             self.connections.joined(topic)

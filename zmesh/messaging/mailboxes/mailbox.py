@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
@@ -52,7 +52,7 @@ from zmesh.messaging.mailboxes.outcomes import HandlerOutcomes
 from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.running import RunningHandlers
-from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns
+from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, ROUND_BATCHES, Turns
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
@@ -173,6 +173,8 @@ class Mailbox:
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
         self.turns = Turns(handlers.turn_scheduler, self._batches, self._take_turn)
+        # The current round ends when this many messages have left the mailbox. Local messages always belong to it.
+        self.round_end = 0
         self.reader = BacklogReader(
             agent_id,
             self.backlog,
@@ -271,6 +273,8 @@ class Mailbox:
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
             holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
+            if is_held and batch.origin is not None and not batch.uses_link_credit:
+                self.round_end = self.delivered
             self.reader.wake()
         else:
             count = batch.left
@@ -401,6 +405,7 @@ class Mailbox:
     def _take_turn(self) -> None:
         """Continue with the backlog, now that the messages that arrived during a slow call are in it."""
         self._stalled_since = None
+        self.current_round_end()
         if self.drops and self.turns.is_blocking:
             self.backlog.drop_excess()
         if not self._is_backlog_scheduled:
@@ -410,6 +415,13 @@ class Mailbox:
         self.backlog.notify_ready()
         if self.load_observer is not None:
             self.load_observer.handler_ended()
+
+    def current_round_end(self) -> int:
+        """Return ``round_end``, after beginning the next round if the last one is over."""
+        started = self.delivered - self.backlog.load
+        if started >= self.round_end:
+            self.round_end = started + sum(batch.left for batch in islice(self.backlog, ROUND_BATCHES))
+        return self.round_end
 
     def _is_limit_relaxed(self) -> bool:
         """Whether messages may exceed the mailbox's limit, because they wait only for its next turn.

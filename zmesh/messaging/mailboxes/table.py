@@ -99,11 +99,11 @@ class Mailboxes(dict[int, Mailbox]):
         return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
 
     async def finish_turns(self, mailboxes: Iterable[Mailbox]) -> None:
-        """Wait until the messages that are queued only because their handler blocks have had their turn.
+        """Wait until the handlers that block have begun the messages of their current round.
 
-        Had the handler not taken turns, it would have handled them before the caller could run.
+        Had they not taken turns, they would have handled those before the caller could run.
         """
-        arrived = {mailbox: mailbox.delivered for mailbox in mailboxes if mailbox.turns.is_held}
+        arrived = {mailbox: mailbox.current_round_end() for mailbox in mailboxes if mailbox.turns.is_held}
         await _wait_until(
             lambda: all(not each.is_waiting_for_turn or _has_started(each, count) for each, count in arrived.items())
         )

@@ -3,6 +3,8 @@
 A handler is called while its frame is read. If it blocks, later messages collect in the socket, which knows no TTL,
 priority or overflow. So after each slow call, the mailbox is *held*: it starts no handler, and queues what arrives.
 Once the event loop has read the sockets, the mailbox gets its next *turn*, which lasts until a call is slow again.
+
+A *round* is what a handler would get without a pause if it took no turns. Closing its agent finishes only that much.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ RECENT_CALLS: Final = 16
 QUIET_TICKS: Final = 4
 # If a handler blocks after an ``await``, the next call waits at most this long for it to do so.
 MAX_START_GAP_S: Final = 0.05
+# A socket's reader handles this many frames in one callback.
+ROUND_BATCHES: Final = 32
 # A simulated node gets its input only when time passes.
 SIMULATED_TICK_S: Final = 1e-6
 

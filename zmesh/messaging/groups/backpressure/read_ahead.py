@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from math import inf
-from typing import Final
 
 from msgspec import Struct
 
@@ -21,12 +20,10 @@ from zmesh.messaging.groups.peer_subscription import TopicFeed
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.turns import ROUND_BATCHES
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.topic_subscriber import POSITION_WINDOW_DIVISOR
 from zmesh.messaging.runtime import NodeRuntime
-
-# A socket's reader handles this many frames before the node acknowledges them.
-BATCHES_PER_REPORT: Final = 32
 
 
 class _UnreadBatch(Struct, eq=False):
@@ -104,7 +101,7 @@ class ReadAhead:
             backlog.unreported_bytes += batches.popleft().size
 
         is_due = (
-            backlog.unreported_batches >= BATCHES_PER_REPORT
+            backlog.unreported_batches >= ROUND_BATCHES
             or backlog.unreported_bytes >= self._runtime.window_bytes // POSITION_WINDOW_DIVISOR
         )
         if not batches and self._backlogs.get(feed) is backlog:
