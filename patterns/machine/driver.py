@@ -87,9 +87,6 @@ class Driver(ABC, Generic[Item]):
     therefore reads its peers' queued heartbeats before it could declare the peers dead.
     """
 
-    # Testing this flag saves the other drivers a call for each message.
-    _sleeps_on_descriptors = False
-
     def __init__(
         self,
         machine: PatternMachine[Item],
@@ -264,14 +261,9 @@ class Driver(ABC, Generic[Item]):
             follow_ups: list[Effect[Item]] = []
             for effect in effects:
                 if type(effect) is SendMessage:
-                    try:
-                        self._sockets[effect.socket].send(effect.frames)
-                    except zmq.ZMQError as error:
-                        if error.errno not in UNDELIVERABLE:
-                            raise
-                        follow_ups += self._handle_refused_send(effect, error.errno)
-                    if self._sleeps_on_descriptors:
-                        self._check_after_send(effect.socket)
+                    is_sent = self._send(effect)
+                    if not is_sent:
+                        follow_ups += self._machine.unsent(self._now(), effect.socket, effect.frames)
                 elif type(effect) is DeliverItem:
                     self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
@@ -283,16 +275,18 @@ class Driver(ABC, Generic[Item]):
                 return
             effects = follow_ups
 
-    def _check_after_send(self, name: str) -> None:  # Only ``AsyncDriver`` needs it.
-        """Look for input on a socket, because a send consumes the edge of its descriptor."""
-
-    def _handle_refused_send(self, effect: SendMessage, errno: int | None) -> Iterable[Effect[Item]]:
-        """Buffer a message that ZeroMQ has not accepted, or else report it to the machine and return its effects."""
-        if errno == zmq.EHOSTUNREACH:
-            self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
-        elif self._sockets[effect.socket].handle_full_queue(effect.frames):
-            return ()
-        return self._machine.unsent(self._now(), effect.socket, effect.frames)
+    def _send(self, effect: SendMessage) -> bool:
+        """Send a message, and return whether ZeroMQ or the send buffer has accepted it."""
+        try:
+            self._sockets[effect.socket].send(effect.frames)
+        except zmq.ZMQError as error:
+            if error.errno not in UNDELIVERABLE:
+                raise
+            if error.errno == zmq.EHOSTUNREACH:
+                self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
+                return False
+            return self._sockets[effect.socket].handle_full_queue(effect.frames)
+        return True
 
     # -- receiving messages, and handling timeouts ---------------------------------------------------------------------
 
