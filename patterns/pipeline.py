@@ -44,7 +44,8 @@ from zmesh.patterns.paranoid_pirate import (
 from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE
 
 AT_ONCE: Final = 1000
-# After reading tasks for this long, a pipeline serves its workers and yields their results, before it reads more.
+# After reading tasks for this long, a pipeline serves its workers before it reads more. It yields no result until it
+# has read all that it may, because the user's loop may change the source, such as a list or a database cursor.
 READ_SLICE_S: Final = 0.001
 
 STOPPED: Final = "%(owner)s dropped %(count)d unfinished task(s), because stop() was called: submit them again"
@@ -236,8 +237,7 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
         while True:
             is_source_slow = self._submit_more(source)
             if is_source_slow and not self._driver.is_stopped:
-                while (done := self._driver.next(0)) is not None:
-                    yield done
+                self._driver.wait_until(lambda: False, until=0.0)
                 continue
             done = self._driver.next_stream_part() if self._unfinished else None
             if done is None:
@@ -289,9 +289,6 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
             if is_source_slow:
                 await self._driver.give_way()
                 self._driver.receive_all()
-                end_of_arrived = self._queue_marker()
-                while (done := await self._driver.next()) is not end_of_arrived:
-                    yield done
             elif self._unfinished:
                 yield await self._driver.next()
             else:
@@ -301,7 +298,7 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
         """Yield answers while another asyncio task submits ``tasks``. Raises any exception of the source."""
         has_room = asyncio.Event()
         feeder = asyncio.create_task(self._feed(tasks, has_room))
-        feeder.add_done_callback(lambda _: self._queue_marker())
+        feeder.add_done_callback(lambda _: self._wake_results())
         self._has_async_source = True
         try:
             while True:
@@ -323,12 +320,10 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
                 has_room.clear()
                 await has_room.wait()
 
-    def _queue_marker(self) -> TaskDone:
-        """Queue an item that belongs to no task behind the answers that have arrived. It wakes ``results``."""
-        marker = TaskDone(b"", [])
+    def _wake_results(self) -> None:
+        """Queue an item that belongs to no task."""
         if self._driver.is_open:
-            self._driver.perform([DeliverItem(marker)])
-        return marker
+            self._driver.perform([DeliverItem(TaskDone(b"", []))])
 
 
 class PipelineMachine(WorkerQueueMachine):

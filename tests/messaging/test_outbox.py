@@ -36,9 +36,13 @@ def credit() -> tuple[Wait, Callable[[], None]]:
     return lambda: window.wait_for_room(100), lambda: window.update_credit(100)
 
 
+class Link(SimpleNamespace):
+    __hash__ = object.__hash__
+
+
 def room_in_a_mailbox(take_waiting: Any = lambda mailbox, above: []) -> tuple[Wait, Callable[[], None]]:
     mailboxes = FullMailboxes()
-    link: Any = SimpleNamespace(full_mailboxes={}, end_record_group=list, take_waiting=take_waiting)
+    link: Any = Link(full_mailboxes={}, end_record_group=list, take_waiting=take_waiting)
     mailboxes.receive_control(link, AllowanceUpdate(9, 1, 0))
     return lambda: mailboxes.enter(link, 9, 1), lambda: mailboxes.receive_control(link, AllowanceUpdate(9, 1, 1))
 

@@ -145,34 +145,55 @@ def worker_of(endpoint: str, handle: Callable[[list[bytes]], object]) -> Iterato
             thread.join()
 
 
-def slow_tasks(has_result: threading.Event) -> Iterator[bytes]:
-    """Produce a task every 20 ms until there is a result, but fewer than the default ``at_once``."""
+def setting(event: threading.Event) -> Callable[[list[bytes]], list[bytes]]:
+    def handle(frames: list[bytes]) -> list[bytes]:
+        event.set()
+        return frames
+
+    return handle
+
+
+def slow_tasks(is_handled: threading.Event) -> Iterator[bytes]:
+    """Produce a task every 20 ms until one is handled, but fewer than the default ``at_once``."""
     for _ in range(900):
-        if has_result.wait(0.02):
+        if is_handled.wait(0.02):
             return
         yield b"task"
-    pytest.fail("the pipeline has yielded no result while it was reading tasks")
+    pytest.fail("no worker has got a task while the pipeline was reading tasks")
 
 
-def test_results_come_while_a_slow_source_is_read() -> None:
-    has_result = threading.Event()
-    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), list):
-        for _ in pipeline.results(slow_tasks(has_result)):
-            has_result.set()
+def test_workers_are_served_while_a_slow_source_is_read() -> None:
+    is_handled = threading.Event()
+    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), setting(is_handled)):
+        assert list(pipeline.results(slow_tasks(is_handled)))
         assert pipeline.dropped() == 0
 
 
 @on_event_loop
-async def test_results_and_the_event_loop_run_while_a_slow_source_is_read() -> None:
-    has_result = threading.Event()
+async def test_the_event_loop_runs_while_a_slow_source_is_read() -> None:
+    is_handled = threading.Event()
     async with (
         AsyncPipeline(ANYWHERE, pulse=PATIENT) as pipeline,
         AsyncParanoidPirateWorker(pipeline.endpoint(), pulse=PATIENT) as worker,
     ):
-        serving = asyncio.create_task(worker.serve(list))
-        async for _ in pipeline.results(slow_tasks(has_result)):
-            has_result.set()
+        serving = asyncio.create_task(worker.serve(setting(is_handled)))
+        assert [result async for result in pipeline.results(slow_tasks(is_handled))]
         serving.cancel()
+
+
+def test_a_loop_may_change_the_source_of_its_tasks() -> None:
+    is_handled = threading.Event()
+    pending = [b"%d" % number for number in range(20)]
+
+    def slowly() -> Iterator[bytes]:
+        for task in pending:
+            yield task
+            is_handled.wait(PATIENCE_S)
+
+    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), setting(is_handled)):
+        for task, _ in pipeline.results(slowly()):
+            pending.remove(task)
+    assert pending == []
 
 
 def test_workers_get_their_tasks_while_the_source_blocks_on_the_callers_thread() -> None:

@@ -150,7 +150,7 @@ class MemberEventHandler:
         record = notice.event.record
         self._agent_manager.held.before_record(record)
         if event.kind is MemberEventKind.LEFT:
-            self._agent_manager.held.before_leave(record.node_id)
+            self._agent_manager.before_leave(record.node_id)
         if record.incarnation < self._registry.incarnation_of(record.node_id):
             # The node restarted with its clock set back, so its new sessions would look older than the ones we
             # remember.

@@ -31,13 +31,16 @@ class PollingLoop(VirtualLoop):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        # This is called before each iteration, and schedules the readers of the sockets that have frames.
-        self.poll: Callable[[], None] = lambda: None
+        self._poll: Callable[[], None] = lambda: None
         self._left_in_iteration = 0
+
+    def poll_with(self, poll: Callable[[], None]) -> None:
+        """Call ``poll`` before each iteration, to schedule the readers of the sockets that have frames."""
+        self._poll = poll
 
     def _run_next(self) -> bool:
         if not self._left_in_iteration:
-            self.poll()
+            self._poll()
             self._queue_due_timers()
             self._left_in_iteration = len(self._ready)
         if not self._left_in_iteration:
@@ -63,7 +66,7 @@ class BlockingProcess(CoroutineProcess):
 
     def __init__(self, host: Host, main: Main) -> None:
         super().__init__(host, main)
-        self.loop.poll = self._poll
+        self.loop.poll_with(self._poll)
         # This is called with each frame when it reaches the machine.
         self.on_arrival: Callable[[Any], None] = lambda frame: None
         # Unread frames are paired with their senders. All peers share the ROUTER, and each publisher has its own SUB.

@@ -437,6 +437,27 @@ async def test_a_stop_finishes_at_most_32_frames_of_a_long_backlog(mesh, ending,
     assert len(robot.calls) - before <= 32 + (2 if ending == "close" else 12)
 
 
+@pytest.mark.parametrize("signal", ["urgent message", "other agent", "reply", "departure"])
+@directed
+async def test_a_stop_finishes_all_that_its_cause_has_overtaken(mesh, signal):
+    robot = await Robot(mesh).start()
+    other = await robot.node.agent(3)
+    await asyncio.gather(*(robot.send(move, after_s=number * 0.01) for number, move in enumerate(moves(200))))
+    if signal == "urgent message":
+        await robot.calls_before_stop(0.0)
+    elif signal == "other agent":
+        robot.send("done", to=(3,))
+        await robot.node.call(anext, other)
+    elif signal == "reply":
+        await robot.node.call(other.request, 1, b"done?")
+    else:
+        await robot.desk.leave()
+        await mesh.until(lambda: robot.node.network.registry.agent(1) is None, 5)
+    assert len(robot.calls) < 50
+    await robot.node.leave()
+    assert [payload for payload in robot.payloads if payload != "stop"] == moves(200)
+
+
 @pytest.mark.parametrize("kind", ["direct", "group"])
 @directed
 async def test_a_stop_finishes_all_that_the_program_has_sent_itself(mesh, kind):

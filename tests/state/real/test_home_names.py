@@ -70,7 +70,9 @@ async def apply_policy(node, policy):
 
 
 def knows_three_hosts(node):
-    return sum(bool(record.replicas) for record in node.registry.records_up()) == 3
+    hosts = sum(bool(record.replicas) for record in node.registry.records_up())
+    # The node's list of voters follows its replica's only at the next check.
+    return hosts == len(node_of(node).state_host.strong.quorum_monitor.voters) == 3
 
 
 async def all_store_shards(*nodes):

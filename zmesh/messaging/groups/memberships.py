@@ -201,8 +201,7 @@ class Memberships:
             if last and agent.agent_id in self._mailboxes:
                 # A handler that never suspends has had the retained messages when this returns.
                 mailbox = self._mailboxes[agent.agent_id]
-                mailbox.round_end = mailbox.delivered
-                await self._mailboxes.finish_turns([mailbox])
+                await self._mailboxes.finish_rounds({mailbox: mailbox.delivered})
         finally:
             # Publishers that have not confirmed yet are asked to start the subscription at this moment.
             self.connections.joined(topic)

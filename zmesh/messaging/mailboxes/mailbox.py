@@ -55,7 +55,7 @@ from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, ROUND_BATCHES, Turns
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.pending_requests import DEADLINE
-from zmesh.messaging.protocol.backpressure import PriorityQueue
+from zmesh.messaging.protocol.backpressure import NORMAL, PriorityQueue
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 
@@ -175,6 +175,7 @@ class Mailbox:
         self.turns = Turns(handlers.turn_scheduler, self._batches, self._take_turn)
         # The current round ends when this many messages have left the mailbox. Local messages always belong to it.
         self.round_end = 0
+        self._other_inputs = 0
         self.reader = BacklogReader(
             agent_id,
             self.backlog,
@@ -273,7 +274,7 @@ class Mailbox:
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
             holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
-            if is_held and batch.origin is not None and not batch.uses_link_credit:
+            if is_held and (batch.priority != NORMAL or (batch.origin is not None and not batch.uses_link_credit)):
                 self.round_end = self.delivered
             self.reader.wake()
         else:
@@ -419,7 +420,11 @@ class Mailbox:
     def current_round_end(self) -> int:
         """Return ``round_end``, after beginning the next round if the last one is over."""
         started = self.delivered - self.backlog.load
-        if started >= self.round_end:
+        other_inputs = self._handlers.turn_scheduler.other_inputs + self._statistics.messages_delivered - self.delivered
+        if other_inputs != self._other_inputs:
+            self._other_inputs = other_inputs
+            self.round_end = self.delivered
+        elif started >= self.round_end:
             self.round_end = started + sum(batch.left for batch in islice(self.backlog, ROUND_BATCHES))
         return self.round_end
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
@@ -98,14 +98,17 @@ class Mailboxes(dict[int, Mailbox]):
         """Whether any agent has a handler, or is read by another task than ``leaving``."""
         return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
 
-    async def finish_turns(self, mailboxes: Iterable[Mailbox]) -> None:
-        """Wait until the handlers that block have begun the messages of their current round.
+    def current_rounds(self) -> dict[Mailbox, int]:
+        """Return where the round of each blocking handler ends, for ``finish_rounds``."""
+        return {mailbox: mailbox.current_round_end() for mailbox in self.values() if mailbox.turns.is_held}
+
+    async def finish_rounds(self, ends: dict[Mailbox, int]) -> None:
+        """Wait until the handlers that block have begun that many messages.
 
         Had they not taken turns, they would have handled those before the caller could run.
         """
-        arrived = {mailbox: mailbox.current_round_end() for mailbox in mailboxes if mailbox.turns.is_held}
         await _wait_until(
-            lambda: all(not each.is_waiting_for_turn or _has_started(each, count) for each, count in arrived.items())
+            lambda: all(not each.is_waiting_for_turn or _has_started(each, count) for each, count in ends.items())
         )
 
     async def pause_once_blocked(self, limit_s: float) -> None:

@@ -5,6 +5,7 @@ priority or overflow. So after each slow call, the mailbox is *held*: it starts 
 Once the event loop has read the sockets, the mailbox gets its next *turn*, which lasts until a call is slow again.
 
 A *round* is what a handler would get without a pause if it took no turns. Closing its agent finishes only that much.
+Once anything has overtaken the backlog, the round has all of it, because the program may end in response to that.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class TurnScheduler:
         self._tick_s = SIMULATED_TICK_S if getattr(loop, "is_simulated", False) else 0.0
         # ``_tick`` is scheduled whenever this ordered set is not empty.
         self.waiting: dict[Turns, None] = {}
+        # This counts what the node has received apart from messages: replies, other records, and departures.
+        self.other_inputs = 0
         self._turn_count = 0
         self._arrivals = 0
         self._quiet_ticks_left = 0
