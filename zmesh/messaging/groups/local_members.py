@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, count, repeat
 from math import inf
 from types import MappingProxyType
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,7 +27,6 @@ from zmesh.base.model import MessagePriority, MessageType, MissedMessages, Overf
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
 from zmesh.errors import Refused
 from zmesh.messaging.groups.backpressure.busy_notices import BusyNotices
-from zmesh.messaging.groups.backpressure.dropping import DroppingBuffer
 from zmesh.messaging.groups.backpressure.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -47,6 +46,9 @@ from zmesh.messaging.socket_waits import SHORT_TTL_MS
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
 from zmesh.security.policy.rules import Act
+
+if TYPE_CHECKING:
+    from zmesh.messaging.groups.backpressure.dropping import DroppingBuffer
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -658,6 +660,9 @@ class LocalMembers:
                 buffer.report_gap(origin)
             return False
         if buffer is None:
+            # The import is deferred, because most programs never choose to drop events.
+            from zmesh.messaging.groups.backpressure.dropping import DroppingBuffer
+
             buffer = self._buffers[agent_id] = DroppingBuffer(self._runtime, mailbox, self._notify_missed)
         if buffer.admit(batch, origin, first, overflow or Overflow.DROP_NEWEST):
             buffer.hold(batch, mailbox.deliver(batch) if replay is None else replay.take_live(batch, first))
