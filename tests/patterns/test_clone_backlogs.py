@@ -221,7 +221,7 @@ async def test_a_high_water_mark_of_the_user_replaces_the_limit_in_bytes() -> No
 
 
 @on_event_loop
-async def test_a_subscriber_that_would_not_reload_stays_connected() -> None:
+async def test_a_subscriber_that_would_not_reload_stays_connected_and_causes_a_warning(caplog) -> None:
     endpoint = free_endpoint_of_four()
     async with (
         AsyncCloneServer(endpoint) as server,
@@ -236,6 +236,7 @@ async def test_a_subscriber_that_would_not_reload_stays_connected() -> None:
             for _ in range(50):
                 await writer.set(b"/other/picture", bytes(2 * MIB))
             assert server.dropped() == 0
+    assert "a subscriber that would not reload" in caplog.text
 
 
 class StrictPublisher(PatternMachine[None]):

@@ -31,6 +31,10 @@ TOO_FAR_BEHIND: Final = (
     "%(owner)s dropped the queued updates of %(count)d client(s), and disconnected them so that they reload, because "
     "%(host)s was more than %(limit_mib)d MiB behind: write less, or remove the limit with options={zmq.SNDHWM: 0}"
 )
+CANNOT_RELOAD: Final = (
+    "%(owner)s has queued more than %(limit_mib)d MiB for a subscriber that would not reload, and its memory grows: "
+    "use CloneClient there, or drop updates with options={zmq.SNDHWM: messages}"
+)
 
 
 class _Subscriber:
@@ -153,7 +157,11 @@ class SubscriberQueues:
         limit_bytes = self._machine.max_behind_bytes()
         for descriptor, subscriber in list(self._subscribers.items()):
             subscriber.measure(self._published_bytes)
-            if subscriber.can_reload and subscriber.queued_bytes > limit_bytes:
+            if subscriber.queued_bytes <= limit_bytes:
+                continue
+            if not subscriber.can_reload:
+                self._machine.losses.warn(CANNOT_RELOAD, limit_mib=limit_bytes / 2**20)
+            else:
                 self.closed(descriptor)
                 with suppress(OSError):  # The connection may have just ended.
                     host, _ = subscriber.meter.abort()
