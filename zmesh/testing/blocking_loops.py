@@ -79,7 +79,7 @@ class BlockingProcess(CoroutineProcess):
         self._held: deque[Callable[[], object]] = deque()
 
     def block(self, seconds: float) -> None:
-        """Do what ``time.sleep`` does: the event loop stands still, and heartbeats continue."""
+        """Do what ``time.sleep`` does: the event loop is blocked, and heartbeats continue."""
         world = self.host.world
         self.stall(seconds)
         while self.host.now < self._stalled_until:
