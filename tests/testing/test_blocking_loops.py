@@ -39,7 +39,7 @@ def test_polling_loop_orders_callbacks_readers_and_timers_as_asyncio_does() -> N
 
     loop = PollingLoop(lambda: 0.0, pytest.fail)
     readers = []
-    loop.poll = lambda: readers and loop.call_soon(readers.pop())
+    loop.poll_with(lambda: readers and loop.call_soon(readers.pop()))
     task = loop.create_task(order_of_callbacks(readers.append))
     loop.run_ready()
     assert task.result() == expected == ["callback", "reader", "timer", "next iteration"]
