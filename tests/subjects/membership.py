@@ -167,18 +167,20 @@ class MembershipMesh:
         self.told: list[tuple[float, str, NotifyMember]] = []  # true time, the node that reported, what
         self.reports: list[tuple[str, ReportIncident]] = []
 
-    def place(self, layout: Mapping[str, tuple[str, NodeKind]], released: Container[str] = ()) -> None:
+    def place(
+        self, layout: Mapping[str, tuple[str, NodeKind]], released: Container[str] = (), revision: int = 0
+    ) -> None:
         """Give each node its machine and its kind. Otherwise all act as earlier versions, whose records say neither.
 
-        The ``released`` nodes act as version 0.6, which knows no pauses between heartbeats.
+        The ``released`` nodes have that ``revision``. By default they act as version 0.6, which knows no pauses.
         """
 
         def record_of(node_id: str) -> bytes:
             kind = layout[node_id][1]
             record = make_record(node_id, 0, "host")
             is_sparse = kind is not NodeKind.EARLIER
-            if is_sparse and node_id not in released:
-                record = replace(record, protocol_revision=7)
+            if is_sparse:
+                record = replace(record, protocol_revision=revision if node_id in released else 11)
             return encode_record(replace(record, client=kind is NodeKind.CLIENT, sparse_heartbeats=is_sparse))
 
         self.record_of = record_of

@@ -419,6 +419,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 11
 
     @property
+    def supports_early_polls(self) -> bool:
+        """Whether the node polls a late neighbour early, so that heartbeats to it can pause in a small mesh too."""
+        return self.protocol_revision >= 11
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

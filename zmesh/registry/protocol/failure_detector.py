@@ -53,6 +53,11 @@ POLL_NUMBER: Final = -1
 NO_HEARTBEAT_YET: Final = -3
 # A new neighbour gets this many heartbeats without pauses, because it may not have the view yet, and would miss them.
 FIRST_BEATS: Final = 3
+# A neighbour that alternates is polled after this share of ``poll_after_s``, and again after each further step.
+EARLY_POLL_SHARE: Final = 0.6
+EARLY_POLL_STEP: Final = 0.25
+# Heartbeats alternate only if ``suspect_after_s`` is at least this many intervals, which leaves time for early polls.
+MIN_INTERVALS_TO_ALTERNATE: Final = 4
 # A neighbour that was pausing has this share of a leader's ``ask_wait_s`` to answer a poll. The rest is left for the
 # query and the accusation to travel.
 ANSWER_SHARE: Final = 0.5
@@ -153,6 +158,9 @@ class Neighbour:
     the number of heartbeats that will skip its receiver. A poll ends the pause early. A new neighbour's time to
     connect is treated as a pause too.
 
+    In a small mesh, FAST neighbours *alternate*: each gets every second heartbeat. One lost heartbeat would then make
+    its sender overdue, so two *early polls* replace the skipped ones. Like all polls, they restore the full rate.
+
     The timeouts count from ``silent_since``. Suppose that the interval is 1 s, ``suspect_after_s`` is 2, and a last
     heartbeat arrives at time 10, with a pause of 3. Silence then counts from 13, and the next heartbeat is due at 14.
     The neighbour is polled at 14.5, and becomes a suspect at 15. To hasten or delay all these steps together,
@@ -171,6 +179,7 @@ class Neighbour:
         "accuse_not_before",
         "alerted_at",
         "alive",
+        "alternates",
         "beats_to_skip",
         "data_link_active_until",
         "has_answered",
@@ -249,6 +258,7 @@ class Neighbour:
 
         # -- the heartbeats that this node sends to the neighbour
         self.accepts_pauses = False
+        self.alternates = False  # The mesh is small, and each of the two nodes may skip the other at every second beat.
         self.beats_to_skip = 0  # This many of the next heartbeats skip the neighbour.
         self.unpaused_beats = FIRST_BEATS  # The neighbour gets this many heartbeats before the next pause.
 
@@ -318,16 +328,22 @@ class Neighbour:
         return (self.timings.interval_s + self.timings.suspect_after_s) / 2
 
     @property
+    def overdue_at(self) -> float:
+        """The time from which the neighbour's silence is a reason to poll it in each interval."""
+        return self.silent_since + self.poll_after_s
+
+    @property
     def next_poll_at(self) -> float:
         """The time of the next poll, if the neighbour is monitored.
 
-        Normally a poll follows ``poll_after_s`` of silence. A neighbour that has never answered is polled without that
-        wait, unless it was given time to connect.
+        Normally a poll follows ``poll_after_s`` of silence, and an early poll comes sooner. A neighbour that has never
+        answered is polled without a wait, unless it was given time to connect.
         """
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
             return self.poll_not_before
-        return max(self.poll_not_before, self.silent_since + self.poll_after_s)
+        share = EARLY_POLL_SHARE if self.alternates else 1.0
+        return max(self.poll_not_before, self.silent_since + share * self.poll_after_s)
 
     def record_pause(self, now: float, number: int, beats: int) -> None:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
@@ -416,7 +432,7 @@ class FailureDetector:
         """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        if is_poll_due and neighbour.silence_suggests_outage:
+        if is_poll_due and neighbour.silence_suggests_outage and neighbour.overdue_at <= now:
             self._check_for_wider_outage(neighbour)
 
         if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
@@ -537,11 +553,14 @@ class FailureDetector:
         state.effects.append(ProbePort(neighbour.alive.contact))
 
     def _poll(self, neighbour: Neighbour) -> None:
-        """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
+        """Ask for a heartbeat. In a wide view, a neighbour that is pausing is overdue from now on."""
         state = self.state
-        neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
+        if not neighbour.alternates:
+            neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
         has_regular_polls = neighbour.poll_not_before < FOREVER
-        if has_regular_polls:
+        if neighbour.alternates and state.now < neighbour.overdue_at:
+            neighbour.poll_not_before = min(state.now + EARLY_POLL_STEP * neighbour.poll_after_s, neighbour.overdue_at)
+        elif has_regular_polls:
             neighbour.poll_not_before = state.now + neighbour.timings.interval_s
         poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
         state.send_to(neighbour.alive.contact, poll)
@@ -715,13 +734,16 @@ class FailureDetector:
     # -- second opinions on other nodes' suspects ----------------------------------------------------------------------
 
     def has_recently_heard(self, node_id: str) -> bool:
-        """Whether the neighbour was heard from within about one heartbeat interval, and shows no sign of failure."""
+        """Whether the neighbour was heard about one heartbeat ago at most, and shows no sign of failure."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.is_suspect or neighbour.needs_probes or neighbour.is_accused:
             return False
         if neighbour.watch is not Watch.FAST:
             return self.state.now - neighbour.heard_at < neighbour.poll_after_s
-        return self.state.now - neighbour.heard_at <= RECENTLY_HEARD_INTERVALS * self.timings.interval_s
+        intervals = RECENTLY_HEARD_INTERVALS
+        if neighbour.alternates and neighbour.is_silent_since_pause:
+            intervals += 1
+        return self.state.now - neighbour.heard_at <= intervals * self.timings.interval_s
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
         """Check whether a neighbour is alive, on behalf of a view leader that has asked about it.
@@ -800,7 +822,8 @@ class FailureDetector:
         """Choose a ``Watch`` for each neighbour: fast heartbeats, slow heartbeats, only a connection, or nothing."""
         state = self.state
         is_small = state.view.is_small_mesh
-        may_pause = not is_small and state.accepts_pauses(state.own.node_id)
+        can_alternate = self.timings.suspect_after_s >= MIN_INTERVALS_TO_ALTERNATE * self.timings.interval_s
+        may_pause = (can_alternate or not is_small) and state.accepts_pauses(state.own.node_id)
         for neighbour in self:
             if is_small and neighbour.is_lossy:  # Only a wide view removes lossy nodes.
                 self._withdraw_lossy(neighbour)
@@ -810,6 +833,7 @@ class FailureDetector:
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
             neighbour = self._neighbours[node_id]
             self._set_watch(neighbour, watch)
+            self._plan_alternation(neighbour)
             self._plan_polls(neighbour)
 
         self.lacks_records = None in kinds.values()
@@ -825,6 +849,19 @@ class FailureDetector:
             neighbour.kind = NodeKind.EARLIER if treats_all_as_earlier else state.kind_of(neighbour.alive)
         is_current_version = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
         neighbour.accepts_pauses = may_pause and is_current_version and state.accepts_pauses(neighbour.alive.node_id)
+
+    def _plan_alternation(self, neighbour: Neighbour) -> None:
+        """Decide whether the neighbour alternates. If it does or did, it first gets a few heartbeats without pauses."""
+        is_small = self.state.view.is_small_mesh
+        if is_small and neighbour.watch is not Watch.FAST:
+            # A pause of the slow heartbeats would delay a suspicion by their long interval.
+            neighbour.accepts_pauses = False
+        alternates = is_small and neighbour.accepts_pauses
+        if alternates or neighbour.alternates:
+            # The neighbour may have missed the new view, or have timed its pause with the previous view's interval.
+            neighbour.beats_to_skip = 0
+            neighbour.unpaused_beats = max(neighbour.unpaused_beats, FIRST_BEATS)
+        neighbour.alternates = alternates
 
     def _plan_polls(self, neighbour: Neighbour) -> None:
         """Enable regular polls only if the neighbour may leave this node out of some of its heartbeats."""
@@ -966,7 +1003,7 @@ class FailureDetector:
                 due = min(due, silent_since + neighbour.timings.suspect_after_s)
                 # Compute ``next_poll_at`` only if it can be earlier than ``due``.
                 if neighbour.poll_not_before < due and (
-                    not neighbour.has_answered or silent_since + neighbour.poll_after_s < due
+                    neighbour.alternates or not neighbour.has_answered or silent_since + neighbour.poll_after_s < due
                 ):
                     due = min(due, neighbour.next_poll_at)
         return due if due >= self.state.now else None

@@ -498,7 +498,8 @@ class _HeartbeatAudience:
 
     In a wide view, neighbours take turns in a *rotation*, two at a time. Each heartbeat tells its receiver its *pause*:
     how many beats it will skip. The node then sends only a quarter as many heartbeats, and yet some neighbour expects
-    each beat, and notices a failure at once. Neighbours outside the rotations get every beat of their rate.
+    each beat, and notices a failure at once. In a small view, the receivers of fast beats alternate for the same
+    reason. Neighbours outside the rotations get every beat of their rate.
 
     Rates and rotations are suspended while the node is accused, or reports the loads of its agents, which senders need
     in order to choose an agent.
@@ -551,6 +552,9 @@ def _add_due_neighbours(audience: dict[int, tuple[Contact, ...]], rotation: list
     served at beat 6, it skips (1 - 6 - 1) % 4 = 2 beats, and has its regular turn at beat 9.
     """
     period = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
+    if rotation and rotation[0].alternates:
+        # A single neighbour has nobody to alternate with.
+        period = min(len(rotation), 2)
     for place, neighbour in enumerate(rotation):
         if neighbour.beats_to_skip:
             neighbour.beats_to_skip -= 1

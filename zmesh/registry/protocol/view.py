@@ -324,7 +324,7 @@ class MembershipState:
         # -- what the records say. ``Membership`` replaces the callbacks with the methods of its ``RecordStore``.
         self.own_kind = NodeKind.EARLIER
         self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER
-        # This tells whether a node's version understands ``Heartbeat.pause``.
+        # This tells whether a node's version accepts ``Heartbeat.pause`` in a view of the current size.
         self.accepts_pauses: Callable[[str], bool] = lambda node_id: False
         # This returns for how many seconds a silent node may count as busy. It is 0 if the node serves no functions.
         self.busy_limit_of: Callable[[str], float] = lambda node_id: 0.0

@@ -40,12 +40,17 @@ class Machines(MembershipMesh):
     process_class = RecordingProcess
 
     def __init__(
-        self, layout: Layout, seed: int = 1, released: Container[str] = (), settings: MembershipSettings | None = None
+        self,
+        layout: Layout,
+        seed: int = 1,
+        released: Container[str] = (),
+        settings: MembershipSettings | None = None,
+        revision: int = 0,
     ) -> None:
         super().__init__(World(seed, conditions=LAN), settings or MembershipSettings())
         self.sent: list[tuple[str, str, MembershipMessage]] = []
         self.names = list(layout)
-        self.place(layout, released)
+        self.place(layout, released, revision)
         for name in self.names:
             self.start(name, [self.world.hosts[self.names[0]].address] if self.world.hosts else [])
             self.world.run_for(0.2)
@@ -82,7 +87,7 @@ class Machines(MembershipMesh):
 
 @pytest.mark.parametrize(
     ("machines", "each", "limit"),
-    [(1, 3, 2.5), (1, 20, 2.5), (1, 32, 2.5), (1, 48, 2.0), (3, 1, 9.0), (32, 1, 9.0), (5, 6, 11.5)],
+    [(1, 3, 2.5), (1, 20, 2.5), (1, 32, 2.5), (1, 48, 2.0), (3, 1, 4.5), (32, 1, 4.5), (5, 6, 7.0)],
 )
 def test_idle_cost_does_not_grow_with_machines_or_their_nodes(machines: int, each: int, limit: float) -> None:
     mesh = Machines(nodes(machines, each))
