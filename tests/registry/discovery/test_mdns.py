@@ -42,6 +42,7 @@ class Node:
     ):
         self.nearby: asyncio.Queue[Announcement] = asyncio.Queue()
         self.found: asyncio.Queue[DiscoveredNode] = asyncio.Queue()
+        self.gone: asyncio.Queue[DiscoveredNode] = asyncio.Queue()
         self.failed: asyncio.Queue[str] = asyncio.Queue()
         self.discovery = MdnsDiscovery(
             mesh_id=mesh_id,
@@ -50,6 +51,7 @@ class Node:
             port=port,
             hosts=hosts,
             found=self.found.put_nowait,
+            gone=self.gone.put_nowait,
             failed=self.failed.put_nowait,
             tasks=Tasks(IncidentLog(lambda incident: self.failed.put_nowait(incident.reason))),
             mesh="lab",
@@ -148,6 +150,61 @@ def test_a_restart_is_reported_even_at_the_same_address() -> None:
             async with Node("second", incarnation=2):
                 assert await first.next_found() == before
 
+    _run(main())
+
+
+def _is_goodbye(packet: DNSOutgoing) -> bool:
+    return any(isinstance(record, DNSService) and not record.ttl for record, _ in packet.answers)
+
+
+def test_stop_sends_three_goodbyes_within_10_ms(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str | float] = []
+    send = Zeroconf.async_send
+    sleep = asyncio.sleep
+
+    def noting_send(self: Zeroconf, packet: DNSOutgoing, *arguments: Any, **options: Any) -> None:
+        if _is_goodbye(packet):
+            steps.append("goodbye")
+        send(self, packet, *arguments, **options)
+
+    async def main() -> None:
+        stopping = asyncio.current_task()
+
+        async def noting_sleep(seconds: float) -> None:
+            if seconds and asyncio.current_task() is stopping:
+                steps.append(seconds)
+            await sleep(seconds)
+
+        async with Node("first") as first:
+            async with Node("second"):
+                found = await first.next_found()
+                monkeypatch.setattr(Zeroconf, "async_send", noting_send)
+                monkeypatch.setattr(asyncio, "sleep", noting_sleep)
+            assert steps == ["goodbye", 0.005, "goodbye", 0.005, "goodbye"]
+            assert await asyncio.wait_for(first.gone.get(), PATIENCE_S) == found
+
+    _run(main())
+
+
+@pytest.mark.parametrize("port", [7654, 7700], ids=["same port", "other port"])
+def test_restart_is_reported_although_all_goodbyes_were_lost(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+    send = Zeroconf.async_send
+
+    def losing_goodbyes(self: Zeroconf, packet: DNSOutgoing, *arguments: Any, **options: Any) -> None:
+        if not _is_goodbye(packet):
+            send(self, packet, *arguments, **options)
+
+    async def main() -> None:
+        async with Node("first") as first:
+            async with Node("second", port=7654, incarnation=1):
+                stale = await first.next_found()
+            assert first.gone.empty()
+            async with Node("second", port=port, incarnation=2) as second:
+                assert (await first.next_found()).port == port
+                assert first.gone.get_nowait() == stale
+                assert (await second.next_found()).source == "mDNS: first"
+
+    monkeypatch.setattr(Zeroconf, "async_send", losing_goodbyes)
     _run(main())
 
 

@@ -65,6 +65,11 @@ MAX_DIGITS = 19
 # The first query after a change of the network links waits this long, because they may not work at once.
 FIRST_PAUSE_S = 1.0
 
+# The announcement is withdrawn this many times, in case a packet is lost. Zeroconf's own pauses of 125 ms would be most
+# of the time that a node needs to leave. If all goodbyes are lost, peers keep the announcement, as after a crash.
+GOODBYES = 3
+GOODBYE_PAUSE_S = 0.005
+
 # The flags of a query, a record type and a record class (RFC 1035, sections 3.2 and 4.1.1).
 QUERY = 0
 PTR = 12
@@ -156,7 +161,7 @@ class MdnsDiscovery:
                 await self._run_or_turn_off(self._update_announcement)
 
     async def stop(self) -> None:
-        """Withdraw the announcement and close every socket. Idempotent; takes about a quarter of a second."""
+        """Withdraw the announcement and close every socket. Idempotent."""
         async with self._lock:
             await self._close()
             self._state = "stopped"
@@ -210,6 +215,7 @@ class MdnsDiscovery:
         opened = self._zeroconf
         self._zeroconf = None
         if opened is not None:
+            await _withdraw_announcement(opened.zeroconf)
             await opened.async_close()
         self._other_nodes.clear()
         self._resolving.clear()
@@ -325,6 +331,17 @@ class MdnsDiscovery:
             pairing_port=_number(text.get(b"door", "")),
         )
         self._other_nodes.consider(info.name, seen, is_client=text.get(b"client") == "1")
+
+
+async def _withdraw_announcement(instance: zeroconf.Zeroconf) -> None:
+    """Send the goodbye packets (RFC 6762, section 10.1), so that closing ``instance`` has none left to wait for."""
+    goodbye = instance.generate_unregister_all_services()
+    if goodbye is None:
+        return
+    instance.async_send(goodbye)
+    for _ in range(GOODBYES - 1):
+        await asyncio.sleep(GOODBYE_PAUSE_S)
+        instance.async_send(goodbye)
 
 
 def _number(text: str) -> int:

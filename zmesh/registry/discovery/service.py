@@ -63,8 +63,7 @@ SETTLE_S: Final = 2.0
 # How often to look again for listed nodes that are not members, as after a long partition.
 RESCAN_S: Final = 15.0
 # The start of mDNS can be delayed by this long if another node runs on this machine, because that node supplies the
-# list of members at once. A program that ends within the delay saves both starting mDNS and the quarter of a second
-# that withdrawing its announcement takes.
+# list of members at once. A program that ends within the delay never imports or starts mDNS.
 MDNS_DELAY_S: Final = 0.5
 
 
