@@ -10,6 +10,7 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tests.subjects.bursts import Bursts
 from zmesh.state.protocol.kv_codec import encode_raft
 from zmesh.state.protocol.raft.leader import ChangeResult
 from zmesh.state.protocol.raft.messages import (
@@ -27,6 +28,7 @@ from zmesh.state.protocol.raft.messages import (
     ReadPiece,
     ReadsLost,
     ReadsReady,
+    Rest,
     Restore,
     Role,
     RoleChanged,
@@ -189,7 +191,14 @@ PATIENT: Final = RaftSettings(
     window_bytes=3 * LARGE_BYTES,
     max_uncommitted_bytes=10 * LARGE_BYTES,
 )
-HASTY: Final = replace(PATIENT, election_timeout_s=(0.2, 0.3), heartbeat_s=0.05)  # more elections, and at once
+# These timeouts cause more elections, and simultaneous ones.
+HASTY: Final = replace(PATIENT, election_timeout_s=(0.2, 0.3), heartbeat_s=0.05, rest_after_s=0.6, rest_pause_s=0.08)
+
+
+def is_pausing(machine: Raft, now: float) -> bool:
+    """Whether a leader with peers has postponed its next heartbeat, by more than an error of rounding."""
+    is_postponed = machine.next_deadline() > now + 1.01 * machine.state.settings.heartbeat_s
+    return machine.role is Role.LEADER and is_postponed and bool(machine.status(now).peers)
 
 
 class Asked(Struct, frozen=True):
@@ -220,6 +229,20 @@ class Stands(Struct, frozen=True):
     state: int
 
 
+class GotRest(Struct, frozen=True):
+    """Observation: a node has received the ``Rest`` of this term and round."""
+
+    term: int
+    round: int
+
+
+class Paused(Struct, frozen=True):
+    """Observation: a leader has postponed its next heartbeat to these peers, after this ``Rest``."""
+
+    peers: tuple[str, ...]
+    rest: GotRest | None
+
+
 class RaftProcess(Process):
     """One run of a node."""
 
@@ -236,6 +259,8 @@ class RaftProcess(Process):
         )
         self.next_deadline = self.machine.next_deadline  # type: ignore[method-assign]  # bound once
         self.are_users_active = True
+        self.bursts: Bursts | None = None
+        self._last_rest: GotRest | None = None
         self._pieces: dict[int, bytes] = {}  # of a snapshot that is coming
         self._writes: dict[int, tuple[int, str]] = {}  # the last index of each: its term, and whose it is
         self._reads: dict[int, str] = {}
@@ -250,7 +275,15 @@ class RaftProcess(Process):
         self.host.after(self._rng.random(), self._act)
 
     def receive(self, now: float, sender: str, message: RaftMessage) -> None:
+        if isinstance(message, Rest):
+            self.host.observe(GotRest(message.term, message.round))
         self.perform(self.machine.receive(now, sender, message))
+        if self.is_pausing:
+            self.host.observe(Paused(tuple(peer.name for peer in self.machine.status(now).peers), self._last_rest))
+
+    @property
+    def is_pausing(self) -> bool:
+        return is_pausing(self.machine, self.host.now)
 
     def handle_timeout(self, now: float) -> None:
         self.perform(self.machine.handle_timeout(now))
@@ -280,6 +313,13 @@ class RaftProcess(Process):
 
     def _act(self) -> None:
         rng = self._rng
+        idle_s = self.bursts.idle_s() if self.bursts is not None else 0.0
+        if idle_s:
+            # Leases are still renewed, which needs reads that are not urgent.
+            if self.machine.role is Role.LEADER and rng.random() < 0.5:
+                self._read(is_urgent=False)
+            self.host.after(min(idle_s + 0.001, rng.expovariate(1.0)), self._act)
+            return
         if self.are_users_active and self.machine.role is Role.LEADER:
             self._write() if rng.random() < 0.6 else self._read()
         self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
@@ -300,9 +340,9 @@ class RaftProcess(Process):
             self._writes[indexes[-1]] = (self.machine.status(self.host.now).term, name)
         self.perform(effects)
 
-    def _read(self) -> None:
+    def _read(self, *, is_urgent: bool = True) -> None:
         name = self._ask()
-        read_id, effects = self.machine.read(self.host.now)
+        read_id, effects = self.machine.read(self.host.now, is_urgent=is_urgent)
         self._reads[read_id] = name
         self.perform(effects)
 
@@ -321,6 +361,8 @@ class RaftProcess(Process):
             self.host.observe(Voted(message.term, self.host.name))
         elif isinstance(message, VoteAnswer) and message.is_granted and not message.is_pre_vote:
             self.host.observe(Voted(message.term, to))
+        elif isinstance(message, Rest):
+            self._last_rest = GotRest(message.term, message.round)
         self.host.send(to, message, len(encode_raft(message)))
 
     def _persist(self, effect: Persist) -> None:
@@ -532,6 +574,22 @@ class Promises(Checker):
                 self.reads += 1
 
 
+class AnnouncedPauses(Checker):
+    """A leader pauses only if every peer has been told, because any other peer would soon start an election."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._received: set[tuple[str, GotRest | None]] = set()
+
+    def observed(self, host: Host, observation: Any) -> None:
+        if isinstance(observation, GotRest):
+            self._received.add((host.name, observation))
+        elif isinstance(observation, Paused):
+            for peer in observation.peers:
+                if (peer, observation.rest) not in self._received:
+                    self.world.fail(host, f"pauses, but {peer} expects a heartbeat")
+
+
 RESTART_S: Final = 0.3
 SLOW_S: Final = 0.05  # elections must take much longer than messages (Ongaro, Ousterhout, 2014, section 5.6)
 PURSUE_S: Final = 0.05  # how often whoever leads is asked for other members
@@ -630,6 +688,8 @@ class RaftSubject(Subject):
         ),
     )
 
+    bursts: Bursts | None = None
+
     def build(self) -> None:
         names = names_of(self.scenario.nodes)
         rng = self.world.random("founders")
@@ -642,6 +702,7 @@ class RaftSubject(Subject):
 
         def start(host: Host) -> RaftProcess:
             process = self.process_class(host, founders, settings)
+            process.bursts = self.bursts
             files[host.name] = process.file
             return process
 
@@ -651,6 +712,7 @@ class RaftSubject(Subject):
         self.promises = Promises(self.world)
         self.world.watch(self.agreement)
         self.world.watch(self.promises)
+        self.world.watch(AnnouncedPauses(self.world))
         self._writes_before: int | None = None
         for host in self.world.hosts.values():
             host.start()
@@ -669,6 +731,25 @@ class RaftSubject(Subject):
         for process in processes:
             process.are_users_active = False
         return _unfinished(leader, told)
+
+
+class RestingRaftSubject(RaftSubject):
+    """The same faults, far apart. ``faults_at_rest`` counts those that begin during a leader's pause."""
+
+    settings: ClassVar[Settings] = replace(
+        RaftSubject.settings, subject="raft-rests", fault_s=180.0, faults_per_minute=4.0, max_loss=0.02
+    )
+    faults_at_rest = 0
+
+    def build(self) -> None:
+        self.bursts = Bursts(self.world, self.scenario)
+        super().build()
+
+    def endures(self, fault: Fault) -> bool:
+        processes = [_process(self.world, name) for name in self.world.hosts]
+        if any(process is not None and process.is_pausing for process in processes):
+            self.faults_at_rest += 1
+        return True
 
 
 def _unfinished(leader: RaftStatus, told: Mapping[str, RaftStatus]) -> list[str]:

@@ -11,8 +11,11 @@ from typing import Any, ClassVar, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from tests.subjects.bursts import Bursts
+from tests.subjects.raft import is_pausing
+from tests.support.real_meshes import node_of
 from zmesh.base.model import ConsistencyLevel
-from zmesh.errors import InternalError, NetworkError, UsageError
+from zmesh.errors import InternalError, NetworkError, NotJoined, UsageError
 from zmesh.state.api.locks import Lock
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.strong_keys import Transaction as Running
@@ -76,6 +79,11 @@ class Book(Struct):
     is_calm: bool = False  # nothing goes wrong any more: everybody is to finish, and to read everything
     finished: dict[str, Contents] = field(default_factory=dict)
     refused: Counter[str] = field(default_factory=Counter)  # calls without an answer, by the kind of the error
+    bursts: Bursts | None = None
+
+    async def wait_for_burst(self) -> None:
+        while self.bursts is not None and self.bursts.idle_s():  # noqa: ASYNC110  # The host's clock may drift.
+            await asyncio.sleep(self.bursts.idle_s() + 0.001)
 
     def acquired(self, claim: Claim) -> None:
         """Whoever had the lock before has given it back, or does not rely on it any more, or there are two holders."""
@@ -184,6 +192,7 @@ class Clients:
         while not self.book.is_calm:
             await self._try(act)
             await asyncio.sleep(self.chance.uniform(0.0, self.book.pace_s))
+            await self.book.wait_for_burst()
 
     async def _try(self, act: Callable[[], Awaitable[None]]) -> None:
         """Make one call, sometimes with a timeout too short for the answer."""
@@ -266,6 +275,10 @@ class Clients:
                 call.fail()  # it came when the lease was over, and its holder knows
         try:
             await asyncio.sleep(self.chance.uniform(0.0, self.chance.choice(HELD_S)))
+            if book.bursts is not None and book.bursts.idle_s():
+                # Hold the lock through the rest, and well into the next fault.
+                await book.wait_for_burst()
+                await asyncio.sleep(self.chance.uniform(0.0, max(HELD_S)))
         finally:
             await lock.release()
 
@@ -427,6 +440,35 @@ class MachinesStrongSubject(StrongSubject):
         draws=(*StrongSubject.settings.draws, Draw("power_off", 1, (12.0, 25.0)), Draw("kill", 1, (10.0, 20.0))),
     )
     suffixes: ClassVar[tuple[str, ...]] = ("", "/2")
+
+
+class RestingStrongSubject(StrongSubject):
+    """Three voters with faults far apart. ``faults_at_rest`` counts those that begin during a leader's pause."""
+
+    settings: ClassVar[Settings] = replace(
+        StrongSubject.settings, subject="strong-rests", nodes=3, fault_s=90.0, faults_per_minute=3.0, max_loss=0.02
+    )
+    faults_at_rest = 0
+
+    def build(self) -> None:
+        super().build()
+        self.book.bursts = Bursts(self.world, self.scenario)
+
+    def endures(self, fault: Fault) -> bool:
+        if any(map(_runs_pausing_leader, self.world.hosts.values())):
+            self.faults_at_rest += 1
+        return True
+
+
+def _runs_pausing_leader(host: Host) -> bool:
+    process = host.process
+    if not isinstance(process, ClientsProcess) or process.clients is None:
+        return False
+    try:
+        replica = node_of(process.clients.network).state_host.strong.replica
+    except NotJoined:
+        return False
+    return replica is not None and is_pausing(replica.machine, host.now)
 
 
 class SmallStrongSubject(StrongSubject):

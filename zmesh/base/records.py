@@ -424,6 +424,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 11
 
     @property
+    def supports_raft_rest(self) -> bool:
+        """Whether the node's Raft replicas understand ``Rest``."""
+        return self.protocol_revision >= 11
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

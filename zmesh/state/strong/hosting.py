@@ -475,6 +475,7 @@ class ReplicaHost:
             self._incidents,
             source="" if name == self._own else name,
             is_up=self._quorum_monitor.is_up,
+            supports_rest=self._placement.current.supports_rest,
             has_met_peers=self._has_met_peers,
             members_up=lambda: [member for member in self._quorum_monitor.members_up() if member != name],
             changed=self._changed,

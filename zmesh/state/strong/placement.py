@@ -128,6 +128,10 @@ class ReplicaPlacement:
     def supports_hosting(self, node_id: str) -> bool:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
+    def supports_rest(self, member: str) -> bool:
+        """Whether every node that gets the messages for the replica ``member`` is up, and understands ``Rest``."""
+        return all(host in self.up and self.up[host].supports_raft_rest for host in self.hosts_of(member))
+
     def member_records(self) -> Sequence[NodeRecord]:
         """Return one membership record for each running replica of the current Raft group.
 

@@ -160,6 +160,7 @@ class ReplicaLifecycle:
         *,
         source: str,
         is_up: Callable[[str], bool],
+        supports_rest: Callable[[str], bool],
         has_met_peers: Callable[[], bool],
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
@@ -180,6 +181,7 @@ class ReplicaLifecycle:
         self._clock = clock
         self._incidents = incidents
         self._is_up = is_up
+        self._supports_rest = supports_rest
         # This tells whether the node has met the peers that it expects, or has waited long enough for them. Until then,
         # ``members_up`` may be incomplete.
         self._has_met_peers = has_met_peers
@@ -293,7 +295,15 @@ class ReplicaLifecycle:
             return
         settings = self._settings
         self.replica = RaftReplica(
-            self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
+            self._loop,
+            self._clock,
+            file,
+            self._send,
+            self._server,
+            settings.raft,
+            settings.rng,
+            Tasks(self._incidents),
+            self._supports_rest,
         )
         self._histories.start(
             StoredHistories(format=1, group_id=file.group_id, floor=floor, table=dict(table)), self.replica

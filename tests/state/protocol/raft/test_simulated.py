@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects import raft
-from tests.subjects.raft import HASTY, PATIENT, RaftFile, RaftProcess, RaftSubject
+from tests.subjects.raft import HASTY, PATIENT, RaftFile, RaftProcess, RaftSubject, RestingRaftSubject
 from zmesh.state.protocol.raft.leader import Leader, Peer, PendingReads
 from zmesh.state.protocol.raft.log import DiskState, RaftState
 from zmesh.state.protocol.raft.messages import (
@@ -33,6 +33,27 @@ from zmesh.testing.scenario import Scenario, draw_scenario, run_trial
 @pytest.mark.parametrize("seed", range(12))
 def test_everything_at_once(seed: int) -> None:
     assert_holds(RaftSubject, seed)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(4))
+def test_faults_after_long_rests(seed: int) -> None:
+    assert_holds(RestingRaftSubject, seed)
+
+
+@pytest.mark.slow
+def test_many_faults_hit_a_group_at_rest() -> None:
+    subjects = []
+
+    class Recorded(RestingRaftSubject):
+        def build(self) -> None:
+            subjects.append(self)
+            super().build()
+
+    for seed in range(8):
+        assert_holds(Recorded, seed)
+    faults = sum(len(subject.scenario.faults) for subject in subjects)
+    assert sum(subject.faults_at_rest for subject in subjects) >= faults / 5
 
 
 @pytest.mark.slow
@@ -169,7 +190,7 @@ def take_failed_for_done(self: DiskState, token: int, retry_at: float) -> bool:
 # -- reads -------------------------------------------------------------------------------------------------------------
 
 
-def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
+def read_at_once(self: Raft, now: float, **_options: bool) -> tuple[int, list[RaftEffect]]:
     status = self.status(now)
     if status.role is not Role.LEADER or self.state.log.term_at(status.commit) != status.term:
         return 0, []
@@ -177,7 +198,7 @@ def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
     return read_id, [ReadsReady(read_id)]
 
 
-def read_within_a_lease(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
+def read_within_a_lease(self: Raft, now: float, **_options: bool) -> tuple[int, list[RaftEffect]]:
     """The leader trusts its followers for as long as they wait before they elect another."""
     status = self.status(now)
     lease_s = self.state.settings.election_timeout_s[0]
@@ -283,7 +304,7 @@ BUGS: dict[str, Bug] = {
 
 SEEDS = 60  # from a bug's own on, within which it must be found; as a rule the first one does
 SHORT_S = {"kill": (0.01, 0.1), "power_off": (0.01, 0.1), "partition": (0.2, 0.8), "members": (0.2, 0.8)}
-CROWDED = replace(HASTY, election_timeout_s=(0.2, 0.22))  # all want to lead at once
+CROWDED = replace(HASTY, election_timeout_s=(0.2, 0.22), rest_pause_s=0.016)  # all want to lead at once
 SLOW_S = (0.005, 0.03)  # messages take nearly as long as elections: so that these meet
 
 

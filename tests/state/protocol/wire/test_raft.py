@@ -23,6 +23,7 @@ from zmesh.state.protocol.raft.messages import (
     RaftMessage,
     RaftSettings,
     Rejected,
+    Rest,
     SnapshotPiece,
     SnapshotPoint,
     TimeoutNow,
@@ -63,6 +64,7 @@ MESSAGES = st.one_of(
     st.builds(SnapshotPiece, GROUPS, NUMBERS, NUMBERS, POINTS, NUMBERS, st.booleans(), st.binary(max_size=99)),
     st.builds(PieceStored, GROUPS, NUMBERS, NUMBERS, NUMBERS, NUMBERS),
     st.builds(TimeoutNow, GROUPS, NUMBERS),
+    st.builds(Rest, GROUPS, NUMBERS, NUMBERS, NUMBERS, st.just(0), NUMBERS, st.just(())),
 )
 
 
@@ -71,8 +73,8 @@ WRONG = refused("09-raft")
 
 
 def test_the_page_has_vectors() -> None:
-    assert len(VECTORS) == 10
-    assert len(dict.fromkeys(type(decode_raft(data)) for data, _ in VECTORS.values())) == 8, "each message"
+    assert len(VECTORS) == 11
+    assert len(dict.fromkeys(type(decode_raft(data)) for data, _ in VECTORS.values())) == 9, "each message"
     assert len(WRONG) == 14
 
 

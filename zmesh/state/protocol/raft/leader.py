@@ -27,6 +27,7 @@ from zmesh.state.protocol.raft.messages import (
     ReadPiece,
     ReadsReady,
     Rejected,
+    Rest,
     Send,
     SnapshotPiece,
     SnapshotPoint,
@@ -94,6 +95,8 @@ class Peer(Struct, eq=False):
     # The peer was last asked to confirm reads in this round, and at this time.
     asked_round: int = 0
     asked_at: float = NEVER
+    # The peer has answered the ``Rest`` of this round.
+    rest_round: int = 0
     sent_commit: int = 0
     state: PeerState = PeerState.PROBE
     is_probe_in_flight: bool = False
@@ -247,6 +250,10 @@ class Leader:
     it must tell fresh answers from old ones: for a question, for a new or restarted peer, and when it sends data again.
     For example, a read that begins in round 7 starts round 8. An answer with round 7 may have been sent before the read
     began, so only answers with round 8 or later confirm the read.
+
+    A quiet group *rests*: its heartbeats are ``Rest`` messages, each in a new round. Once every peer has answered one,
+    the leader *pauses*, which postpones the next heartbeat. So a lost message is repeated as soon as ever. A rest only
+    changes when heartbeats are sent and expected, and no commit, read or vote relies on those times for its safety.
     """
 
     def __init__(self, state: RaftState, now: float, last_read_id: int) -> None:
@@ -264,6 +271,13 @@ class Leader:
         self._heartbeat_at = now + state.settings.heartbeat_s
         # At this time, the voters that ``_ask_fewest`` has left out are asked too.
         self._ask_all_at = inf
+        # The group may rest from this time on.
+        self._awake_until = now + state.settings.rest_after_s
+        # The last heartbeat was a ``Rest`` of this round, whose pause ends at this time. The round is 0 while awake.
+        self._rest_round = 0
+        self._rest_until = NEVER
+        # The last pause has ended, or will end, at this time. The peers' silence before it does not count.
+        self._paused_until = NEVER
         self._update_peers(now)
 
         # The first entry of this term has this index.
@@ -296,6 +310,7 @@ class Leader:
         self._heartbeat_at = now + intervals * self.state.settings.heartbeat_s
         if self._successor and now >= self._successor_until:
             self._successor = ""
+        self._rest_if_quiet(now)
         self.send_heartbeats(now)
         self._send_timeout_now()
         self.is_over = not self.hears_majority(now)
@@ -306,8 +321,61 @@ class Leader:
         # ``timeout_scale`` stretches the timeout after recent delays, so that an overloaded group keeps its leader.
         timeout_s = min_timeout_s * self.state.timeout_scale.factor(now)
         return self.state.configuration.has_majority(
-            lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
+            lambda name: name == self.state.name or (name in peers and self._silence_s(now, peers[name]) < timeout_s)
         )
+
+    def _silence_s(self, now: float, peer: Peer) -> float:
+        return now - max(peer.heard_at, self._paused_until)
+
+    # -- resting -------------------------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> None:
+        """Send regular heartbeats for a while, because there is work or a sign of failure."""
+        self._awake_until = now + self.state.settings.rest_after_s
+        if self._rest_round:
+            self._rest_round = 0
+            self._end_pause(now)
+
+    def _end_pause(self, now: float) -> None:
+        """Send the next heartbeat when it would be due without the pause."""
+        if now < self._paused_until:
+            self._paused_until = now
+            self._heartbeat_at = now + (self._heartbeat_at - now) % self.state.settings.heartbeat_s
+
+    def _rest_if_quiet(self, now: float) -> None:
+        """Decide whether the heartbeat that is due is a ``Rest``."""
+        if self._rest_round and not self._have_all_answered_rest:
+            self.wake(now)
+        self._rest_round = 0
+        if self._is_quiet(now):
+            self.round += 1
+            self._rest_round = self.round
+            self._rest_until = now + self.state.settings.rest_pause_s
+
+    def _is_quiet(self, now: float) -> bool:
+        """Whether there was no work or delay for a while, and every peer is up to date, responds and can rest."""
+        state = self.state
+        if now < self._awake_until or self.reads.are_open or state.timeout_scale.factor(now) > 1:
+            return False
+        return all(
+            peer.match == state.log.last_index
+            and self._silence_s(now, peer) < 2 * state.settings.heartbeat_s
+            and state.supports_rest(peer.name)
+            for peer in self.peers.values()
+        )
+
+    @property
+    def _have_all_answered_rest(self) -> bool:
+        return all(peer.rest_round == self._rest_round for peer in self.peers.values())
+
+    def _pause_if_answered(self, peer: Peer, round_number: int) -> None:
+        """Process an answer during a rest. Postpone the next heartbeat if no other answer is missing."""
+        # The answer to a later question does not show that the ``Rest`` has arrived.
+        if round_number == self._rest_round:
+            peer.rest_round = round_number
+        if self._have_all_answered_rest and not self.reads.are_open:
+            self._paused_until = max(self._paused_until, self._rest_until)
+            self._heartbeat_at = max(self._heartbeat_at, self._rest_until + self.state.settings.heartbeat_s)
 
     # -- entries and commits -------------------------------------------------------------------------------------------
 
@@ -323,6 +391,7 @@ class Leader:
 
         The spare peers get all new commands together, at the next catch-up. That saves them most of their writes.
         """
+        self.wake(now)
         first = self.state.log.last_index + 1
         self.state.append(self.state.term, EntryKind.COMMAND, payloads)
         self._uncommitted_bytes += sum(map(len, payloads))
@@ -467,7 +536,8 @@ class Leader:
         if term is None:
             # Name index 0 with term 0 instead, where every log matches.
             return Append(state.group_id, state.term, self.round, 0, 0, state.commit, ())
-        return Append(state.group_id, state.term, self.round, previous, term, state.commit, ())
+        kind = Rest if self.round == self._rest_round else Append
+        return kind(state.group_id, state.term, self.round, previous, term, state.commit, ())
 
     def _send_commit(self) -> None:
         """Send the commit index to peers that have not received it with entries, even if they are still writing."""
@@ -487,11 +557,13 @@ class Leader:
         if peer is None or round_number < peer.first_round:
             return None
         if not peer.is_spare:
-            self.state.timeout_scale.record_delay(now, now - peer.heard_at)
+            self.state.timeout_scale.record_delay(now, self._silence_s(now, peer))
         peer.heard_at = now
         peer.answered_round = max(peer.answered_round, round_number)
         if self.reads.are_awaiting_confirmation:
             self._answer_reads(now)
+        if self._rest_round:
+            self._pause_if_answered(peer, round_number)
         return peer
 
     def peer_lost(self, name: str) -> None:
@@ -643,6 +715,7 @@ class Leader:
 
     def _append_configuration(self, now: float, configuration: Configuration) -> None:
         """Append a configuration. It takes effect at once on each node that appends it."""
+        self.wake(now)
         self.state.append(self.state.term, EntryKind.CONFIGURATION, [configuration.to_bytes()])
         self._update_peers(now)
         self._replicate_to_all()
@@ -689,7 +762,11 @@ class Leader:
     # -- reads ---------------------------------------------------------------------------------------------------------
 
     def read(self, now: float, *, is_urgent: bool) -> int:
-        """Begin a read. Returns its id."""
+        """Begin a read. Returns its id. A read that is not urgent interrupts a rest only until it is answered."""
+        if is_urgent:
+            self.wake(now)
+        else:
+            self._end_pause(now)
         self.reads.last_id += 1
         # An urgent read must not wait behind a question that only some voters were asked.
         were_only_some_asked = self._ask_all_at < inf
@@ -765,6 +842,7 @@ class Leader:
 
     def transfer(self, now: float, successor: str) -> None:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
+        self.wake(now)
         self._successor = successor
         self._successor_until = now + min(self.state.settings.election_timeout_s)
         self._replicate_to_all()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Callable
 from itertools import accumulate
 from math import exp2, inf
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -58,11 +59,18 @@ class RaftState:
     """
 
     def __init__(
-        self, name: str, group_id: bytes, stored: StoredState, settings: RaftSettings, rng: random.Random
+        self,
+        name: str,
+        group_id: bytes,
+        stored: StoredState,
+        settings: RaftSettings,
+        rng: random.Random,
+        supports_rest: Callable[[str], bool],
     ) -> None:
         self.name = name
         self.group_id = group_id
         self.settings = settings
+        self.supports_rest = supports_rest
         self.term, self.vote = stored.hard_state
         self.snapshot = stored.point
         self.commit = stored.point.index  # The entries up to this index are committed.
@@ -238,6 +246,11 @@ class RaftState:
             urgent_timeout_s = self._rng.uniform(*self.settings.urgent_timeout_s)
             return Backoff(urgent_timeout_s, timeout_s).pause_s(self.failover_backoff_step)
         return timeout_s
+
+    def draw_rest_timeout_s(self) -> float:
+        """How long to wait for the leader after the pause of a rest."""
+        min_timeout_s, max_timeout_s = self.settings.election_timeout_s
+        return self._rng.uniform(min_timeout_s, max_timeout_s - self.settings.rest_pause_s)
 
     def election_factor(self, now: float) -> float:
         """Return the factor that stretches the election timeout while there is no leader.

@@ -258,7 +258,11 @@ class TimeoutNow(_Message, tag=7, frozen=True):
     """The leader hands over to the receiver, which must ask for votes at once."""
 
 
-RaftMessage = Append | Appended | Rejected | VoteRequest | VoteAnswer | SnapshotPiece | PieceStored | TimeoutNow
+class Rest(Append, tag=8, frozen=True):
+    """The heartbeat of a quiet group. If all members answer it, the next one is postponed by ``rest_pause_s``."""
+
+
+RaftMessage = Append | Appended | Rejected | VoteRequest | VoteAnswer | SnapshotPiece | PieceStored | TimeoutNow | Rest
 
 
 # -- the state on a node's disk ----------------------------------------------------------------------------------------
@@ -417,6 +421,11 @@ class RaftSettings(Struct, frozen=True):
     # This range applies instead once the leader's process has ended. It doubles with each attempt.
     urgent_timeout_s: tuple[float, float] = (0.01, 0.05)
     heartbeat_s: float = 0.2
+    # A group rests after this long without work or a sign of failure.
+    rest_after_s: float = 3.0
+    # A rest adds this to the heartbeat interval, and to the shortest election timeout. The longest one is unchanged, so
+    # this must be less than their difference.
+    rest_pause_s: float = 0.8
     # The leader sends new entries at once to just enough followers for a majority. After this delay, it sends them to
     # the others, and the commit index to all followers that lack it.
     catch_up_s: float = 0.003

@@ -34,6 +34,7 @@ from zmesh.state.protocol.raft.messages import (
     RaftStatus,
     ReadsLost,
     Rejected,
+    Rest,
     Role,
     RoleChanged,
     SnapshotPiece,
@@ -74,8 +75,10 @@ class Raft:
         stored: StoredState,
         rng: random.Random,
         settings: RaftSettings = DEFAULTS,
+        supports_rest: Callable[[str], bool] = lambda _member: True,
     ) -> None:
-        self.state = RaftState(name, group_id, stored, settings, rng)
+        """Start as a follower. ``supports_rest`` returns whether a member's present process understands ``Rest``."""
+        self.state = RaftState(name, group_id, stored, settings, rng, supports_rest)
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
         # The ids of reads continue after this one when the node leads again.
@@ -83,6 +86,8 @@ class Raft:
         self._campaigned_at = NEVER
         # This node last gave up a pre-vote for a rival in this term.
         self._yielded_term = 0
+        # This node last got a ``Rest`` in this term.
+        self._rested_term = -1
         if self.state.configuration.electorate == (name,):
             # A sole voter has no other leader to wait for.
             self._role.deadline = now
@@ -158,6 +163,7 @@ class Raft:
         if isinstance(self._role, Follower) and self._role.leader == node:
             self._role.lose_leader(now)
         elif isinstance(self._role, Leader):
+            self._role.wake(now)
             self._role.peer_lost(node)
         return self._finish(now)
 
@@ -247,6 +253,9 @@ class Raft:
             state.send(sender, refusal)
             return
         if not message.is_transfer and self.hears_leader(now):
+            if isinstance(self._role, Leader):
+                # The sender has missed this leader, and must not wait for the end of a pause.
+                self._role.wake(now)
             return
 
         is_up_to_date = state.is_up_to_date(message.last_index, message.last_term)
@@ -265,15 +274,16 @@ class Raft:
             state.send(sender, VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=True))
 
     def _yield_to_rival(self, now: float, rival: str) -> None:
-        """After a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
+        """After a rest, or a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
 
         Random timeouts do not separate candidates if a message takes about as long as they differ: both win their
-        pre-votes, and split the vote again. A node yields only once per term, since the rival may be unable to win.
+        pre-votes, and split the vote. The timeouts of a rest differ least. A node yields only once per term, since the
+        rival may be unable to win.
         """
         state = self.state
-        has_term_failed = state.term > state.log.last_term
+        is_split_likely = state.term > state.log.last_term or state.term == self._rested_term
         may_yield = self.role is Role.PRE_CANDIDATE and self._yielded_term < state.term
-        if may_yield and has_term_failed and rival < state.name:
+        if may_yield and is_split_likely and rival < state.name:
             self._yielded_term = state.term
             self.become_follower(now, state.term)
 
@@ -319,6 +329,13 @@ class Raft:
         """AppendEntries (the paper, 5.3)."""
         follower = self.follow_sender(now, sender, message.term)
         if follower is not None:
+            follower.append(message)
+
+    def _handle_rest(self, now: float, sender: str, message: Rest) -> None:
+        follower = self.follow_sender(now, sender, message.term)
+        if follower is not None:
+            self._rested_term = message.term
+            follower.rest(now)
             follower.append(message)
 
     def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
@@ -377,6 +394,7 @@ class Raft:
         VoteAnswer: _handle_vote_answer,
         TimeoutNow: _handle_timeout_now,
         Append: _handle_append,
+        Rest: _handle_rest,
         SnapshotPiece: _handle_snapshot_piece,
         Appended: _handle_answer,
         Rejected: _handle_answer,
@@ -529,8 +547,11 @@ class Follower:
         self.state = state
         # The leader numbers its rounds of messages. Answers repeat the latest number, which shows how recent they are.
         self._round = 0
-        self._heard_at = NEVER
+        # The leader's silence counts from its last message, or from the end of a rest's pause if that is later.
+        self._silent_since = NEVER
         self._timeout_s = 0.0
+        # The last ``Rest`` allows no election before this time.
+        self._rest_deadline = NEVER
         # The log agrees with the leader's up to this index.
         self._agreed_index = 0
         # The leader was told that the disk has the log up to this index.
@@ -549,14 +570,25 @@ class Follower:
             self.leader = leader
             self.state.is_failing_over = False
             self._restart_timeout(now)
-        self.state.timeout_scale.record_delay(now, now - self._heard_at)
-        self._heard_at = now
-        self.deadline = now + self._timeout_s * self.state.timeout_scale.factor(now)
+        if now > self._silent_since:
+            self.state.timeout_scale.record_delay(now, now - self._silent_since)
+            self._silent_since = now
+        self.deadline = max(now + self._timeout_s * self.state.timeout_scale.factor(now), self._rest_deadline)
+
+    def rest(self, now: float) -> None:
+        """Allow the leader a pause before its next heartbeat, which may then be as late as any other.
+
+        No other message shortens the pause, so neither a lease renewal nor a delayed heartbeat can cause an election.
+        """
+        state = self.state
+        self._silent_since = now + state.settings.rest_pause_s
+        self._rest_deadline = self._silent_since + state.draw_rest_timeout_s() * state.timeout_scale.factor(now)
+        self.deadline = max(self.deadline, self._rest_deadline)
 
     def hears_leader(self, now: float) -> bool:
         """Whether to ignore candidates because there is a leader."""
         min_timeout_s, _ = self.state.settings.election_timeout_s
-        return bool(self.leader) and now - self._heard_at < min_timeout_s
+        return bool(self.leader) and now - self._silent_since < min_timeout_s
 
     def lose_leader(self, now: float) -> None:
         """Prepare an early election: the leader's process seems to have ended. Its next message would cancel that."""

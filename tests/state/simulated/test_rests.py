@@ -1,0 +1,74 @@
+"""Whole nodes whose Raft group rests: what it saves, and that locks and failover work as before."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from tests.support.directed import directed, status_at, three_voters
+from tests.support.real_meshes import node_of
+from zmesh.state.strong.replica import RaftReplica
+
+
+@pytest.fixture
+def received(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """The Raft messages that all replicas have received, by kind."""
+    counts = Counter[str]()
+    receive = RaftReplica.receive
+
+    def count(replica, node_id, message) -> None:
+        counts[type(message).__name__] += 1
+        receive(replica, node_id, message)
+
+    monkeypatch.setattr(RaftReplica, "receive", count)
+    return counts
+
+
+@directed
+async def test_a_group_rests_while_a_lock_is_held(mesh, received, caplog) -> None:
+    nodes = await three_voters(mesh)
+    holder = nodes[1]
+    lock = await holder.call(holder.coordinator.lock("door").__aenter__)
+    term = (await status_at(holder)).term
+    await asyncio.sleep(6)
+    received.clear()
+    caplog.clear()
+    await asyncio.sleep(20)
+    assert received["Rest"] == pytest.approx(2 * 20, abs=2)
+    assert received["Append"] <= 20, "only renewals need other messages"
+    assert lock.is_held
+    assert (await status_at(holder)).term == term
+    assert caplog.records == []
+
+
+@directed
+async def test_a_group_rests_only_while_no_member_is_a_released_node(mesh, received) -> None:
+    *_, released = await three_voters(mesh)
+    for revision in (10, 11, 10):
+        await released.call(node_of(released.network).own_record.change, protocol_revision=revision)
+        await asyncio.sleep(5)
+        received.clear()
+        await asyncio.sleep(3)
+        assert bool(received["Rest"]) == (revision == 11)
+
+
+@pytest.mark.parametrize("earlier_writes", range(3))
+@directed
+async def test_a_write_finds_the_successor_of_a_resting_leader_whose_event_loop_is_blocked(
+    mesh, earlier_writes
+) -> None:
+    leader, writer, _ = await three_voters(mesh)
+    key = writer.network.state.strong("key", timeout_s=30)
+    for _ in range(1 + earlier_writes):  # Each request begins its round robin at another member.
+        await writer.call(key.put, b"")
+    await asyncio.sleep(6.5)
+
+    # The simulator cannot block one event loop, so silence the store while membership continues.
+    state = node_of(leader.network).state_host
+    state.strong.replica.stop()
+    state.channel.leave()
+    began = mesh.now
+    await writer.call(key.put, b"x")
+    assert mesh.now - began < 2.3
