@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from tests.subjects.bursts import Bursts
 from zmesh.state.protocol.kv_codec import encode_raft
-from zmesh.state.protocol.raft.leader import ChangeResult
 from zmesh.state.protocol.raft.messages import (
     Apply,
+    ChangeResult,
     Compact,
     Configuration,
     EntryKind,

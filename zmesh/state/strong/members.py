@@ -41,8 +41,7 @@ from zmesh.state.protocol.kv_codec import (
     encode_strong,
 )
 from zmesh.state.protocol.kv_store import KeyValue, Put, Range, ReadResult, Txn
-from zmesh.state.protocol.raft.leader import ChangeResult
-from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
+from zmesh.state.protocol.raft.messages import ChangeResult, Configuration, RaftStatus
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost

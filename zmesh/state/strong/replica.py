@@ -18,7 +18,7 @@ from enum import Enum, auto
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Any, ClassVar, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -63,10 +63,12 @@ from zmesh.state.protocol.raft.messages import (
     VoteRequest,
     count_entries,
 )
-from zmesh.state.protocol.raft.node import Raft
 from zmesh.state.protocol.recovery import replay
 from zmesh.state.strong.disk import ReplicaDisk
 from zmesh.state.strong.voters import VOTERS_PREFIX
+
+if TYPE_CHECKING:
+    from zmesh.state.protocol.raft.node import Raft
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -156,6 +158,9 @@ class RaftReplica:
 
         ``send`` may lose a message. ``rng`` draws election timeouts. ``supports_rest`` is passed to ``Raft``.
         """
+        # The import is deferred, because most nodes never run a replica.
+        from zmesh.state.protocol.raft.node import Raft
+
         self.store = file.contents.store
         # If a read finds the disk damaged, this describes the damage.
         self.damage = ""

@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from tests.state.protocol.raft.group import DISK, GROUP_ID, Group
 from zmesh.errors import UsageError
-from zmesh.state.protocol.raft.leader import NO_PIECE, ChangeResult
+from zmesh.state.protocol.raft.leader import NO_PIECE
 from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
+    ChangeResult,
     Configuration,
     EntryKind,
     InstallSnapshot,

@@ -19,6 +19,7 @@ from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.state.protocol.raft.log import RaftState
 from zmesh.state.protocol.raft.messages import (
     Append,
+    ChangeResult,
     Configuration,
     EntryKind,
     PeerStatus,
@@ -44,20 +45,6 @@ NEVER: Final = float("-inf")
 ASK_ALL_AFTER_INTERVALS: Final = 0.1
 # A probe carries at most this many bytes of entries, because a new member drops its first one while it opens its file.
 PROBE_BYTES: Final = 4096
-
-
-class ChangeResult(enum.Enum):
-    """A leader's answer to a request to change the members."""
-
-    # The change is complete once the requested configuration is committed.
-    STARTED = "started"
-    # The group already has the requested members.
-    DONE = "done"
-    NOT_LEADING = "this node is not the Raft leader"
-    # Another change is incomplete, or this leader has committed nothing yet.
-    BUSY = "busy"
-    # A new voter is not a learner yet, or lacks much of the log.
-    BEHIND = "behind"
 
 
 class PeerState(enum.Enum):

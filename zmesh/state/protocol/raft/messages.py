@@ -97,6 +97,20 @@ class Configuration(NamedTuple):
         return cls(voters, learners, outgoing)
 
 
+class ChangeResult(enum.Enum):
+    """A leader's answer to a request to change the members."""
+
+    # The change is complete once the requested configuration is committed.
+    STARTED = "started"
+    # The group already has the requested members.
+    DONE = "done"
+    NOT_LEADING = "this node is not the Raft leader"
+    # Another change is incomplete, or this leader has committed nothing yet.
+    BUSY = "busy"
+    # A new voter is not a learner yet, or lacks much of the log.
+    BEHIND = "behind"
+
+
 def _has_majority(voters: tuple[str, ...], is_for: Callable[[str], bool]) -> bool:
     return 2 * sum(map(is_for, voters)) > len(voters)
 

@@ -20,11 +20,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from zmesh.errors import check
-from zmesh.state.protocol.raft.leader import NEVER, ChangeResult, Leader
+from zmesh.state.protocol.raft.leader import NEVER, Leader
 from zmesh.state.protocol.raft.log import RaftState
 from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
+    ChangeResult,
     InstallSnapshot,
     PieceStored,
     RaftEffect,
