@@ -390,6 +390,32 @@ async def test_a_publisher_keeps_waiting_for_its_only_subscriber_while_that_work
     assert len(robot.calls) > 30
 
 
+@pytest.mark.parametrize("style", ["plain", "awaits once", "loop"])
+@directed
+async def test_a_publisher_keeps_waiting_during_a_long_run_of_calls_that_are_too_short_to_take_turns(mesh, style):
+    robot = await blocking_robot(mesh, 0.0009).start(agents=())
+
+    async def await_once(message):
+        if not robot.calls:
+            await asyncio.sleep(0)
+        robot.work(message)
+
+    async def read():
+        async for message in agent:
+            robot.work(message)
+
+    handler = {"plain": robot.work, "awaits once": await_once, "loop": None}[style]
+    agent = await robot.node.agent(ARM, handler=handler, concurrency=1 if handler else None)
+    await robot.node.call(agent.join_group, "arms")
+    if style == "loop":
+        robot.node.call(read)
+    await asyncio.sleep(2.0)
+    await robot.send(*["move"] * 20_000, kind="group")
+    await robot.until_called(20_000)
+    assert robot.desk.network.statistics().lost_lagging_subscriber == 0
+    await robot.node.call(agent.close)
+
+
 @directed
 async def test_a_subscriber_that_blocks_and_then_hangs_stops_no_other_agent_of_its_node(mesh):
     robot = blocking_robot(mesh, 0.2)

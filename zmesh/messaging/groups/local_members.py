@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, count, repeat
+from itertools import count, repeat
 from math import inf
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -26,7 +26,6 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
 from zmesh.errors import Refused
-from zmesh.messaging.groups.backpressure.busy_notices import BusyNotices
 from zmesh.messaging.groups.backpressure.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -549,7 +548,6 @@ class LocalMembers:
         frame: PublishedMessages,
         source: GroupSource,
         replays: Mapping[int, LateJoiner] = NO_REPLAYS,
-        busy_notices: BusyNotices | None = None,
         deliver_ahead: Callable[[Any, Mailbox, Batch, int], None] | None = None,
         *,
         is_own: bool = False,
@@ -563,7 +561,6 @@ class LocalMembers:
 
         ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
         agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
-        ``busy_notices`` tells publishers that this node is making progress while handlers work through a long batch.
         ``deliver_ahead`` gets the source and each batch for a mailbox that takes turns (``read_ahead.py``).
         """
         # Without options, a frame is neither sealed nor durable. Without a policy, it need not be sealed either.
@@ -610,8 +607,6 @@ class LocalMembers:
                     continue
 
                 messages = published_messages(record_group, first, frame.timestamp, origin, trace)
-                if length > 1 and busy_notices is not None:
-                    messages = chain.from_iterable(busy_notices.chunks(messages, length))
                 # The two Nones are ``reply_to`` and ``deadline``.
                 batch = Batch(messages, length, UNMETERED, None, credit_bytes, None)
                 batch.trace = trace or NO_TRACE

@@ -47,6 +47,7 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
+from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.protocol.arrivals import LastArrival
 from zmesh.messaging.protocol.frames import (
     RETAINED,
@@ -136,13 +137,14 @@ class Subscriptions:
         # The subscription continues from here if a peer returns from a long outage. The key is (node id, incarnation).
         self._broadcast_positions: BoundedTable[tuple[str, int], int] = BoundedTable(MAX_ABSENT_BROADCASTERS)
         self._unregistered_senders = Newcomers(runtime)
-        self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
+        self._turn_scheduler = mailboxes.handlers.turn_scheduler
+        self._busy_notices = BusyNotices(self._turn_scheduler, links, unicast, self._live_publishers)
         self._read_ahead: ReadAhead | None = None
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
-        self._reporter = FeedReporter(runtime, links, unicast, self.peers, self._busy_notices)
+        self._reporter = FeedReporter(runtime, links, unicast, self.peers, self._turn_scheduler)
         self.choices = ChoiceUpdates(runtime, unicast, members, self.peers)
         unicast.register(LargeRepair, self._receive_large)
 
@@ -226,12 +228,12 @@ class Subscriptions:
             published.published_at = now - frame.age_ms / 1000
 
         # A long run of frames keeps the report timers from firing. Tell the publishers that this node is only busy.
-        # ``due_at`` is infinite at the start of a run, because each report timer resets it.
-        busy_notices = self._busy_notices
-        if busy_notices.due_at == inf:
-            busy_notices.due_at = now + NOTICE_INTERVAL_S
-        elif now >= busy_notices.due_at:
-            busy_notices.send(now)
+        # ``notice_due_at`` is infinite at the start of a run, because each report timer resets it.
+        scheduler = self._turn_scheduler
+        if scheduler.notice_due_at == inf:
+            scheduler.notice_due_at = now + NOTICE_INTERVAL_S
+        elif now >= scheduler.notice_due_at:
+            self._busy_notices.send(now)
 
         # Schedule the acknowledgement. In a stream of small frames, it waits longer, to cover more of them. For a lone
         # frame it does not wait, because nothing is likely to follow, and a timer would cost a wake-up.
@@ -338,9 +340,7 @@ class Subscriptions:
         if self.choices.sent:
             self.choices.check_publisher(feed.origin)
         # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
-        held_bytes = self._members.deliver(
-            feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices, self._deliver_ahead
-        )
+        held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._deliver_ahead)
         if held_bytes:
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
@@ -854,13 +854,13 @@ class FeedReporter:
         links: LinkTable,
         unicast: UnicastChannel,
         peers: Mapping[str, PeerSubscription],
-        busy_notices: BusyNotices,
+        turn_scheduler: TurnScheduler,
     ) -> None:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
         self._peers = peers
-        self._busy_notices = busy_notices
+        self._turn_scheduler = turn_scheduler
         self.prompt = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
         self.delayed = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
 
@@ -890,7 +890,7 @@ class FeedReporter:
 
     def _report_all(self, feeds: Iterable[TopicFeed]) -> None:
         """Send acknowledgements, which tell the publishers how far this node has got in their topics."""
-        self._busy_notices.due_at = inf
+        self._turn_scheduler.notice_due_at = inf
         now = self._runtime.clock()
         link = None
         for feed in feeds:

@@ -174,16 +174,13 @@ class PublishedTopic(SendQueue):
     """
 
     __slots__ = (
-        "_encoding",
         "_frame_options",
         "_last_critical_number",
         "_last_urgent_number",
         "_local_backlog_bytes",
         "_longest_ttl_s",
-        "_next_number",
         "_numbers_with_ttl",
         "_parts",
-        "_payloads",
         "_priority",
         "_receipts",
         "_record_groups",
@@ -191,11 +188,14 @@ class PublishedTopic(SendQueue):
         "_trace",
         "_undelivered",
         "_urgent_excess_bytes",
+        "encoding",
         "listed_at",
         "machine",
         "meter",
+        "next_number",
         "on_retained",
         "origin",
+        "payloads",
         "receipt_prefix",
         "retained",
         "sender",
@@ -225,10 +225,10 @@ class PublishedTopic(SendQueue):
         self.on_retained: OnRetained | None = None
         # This node's record has listed the group among its ``publications`` since this time.
         self.listed_at: float | None = None
-        # ``append_plain`` has a fast path for consecutive messages from one agent: it appends them to ``_payloads``.
-        # ``sender`` is that agent's id, or ``NO_SENDER`` while the fast path is off.
+        # ``Groups.publish_at_once`` appends consecutive messages from one agent directly to ``payloads``.
+        # ``sender`` is that agent's id, or ``NO_SENDER`` while that fast path is off.
         self.sender = NO_SENDER
-        self._payloads: list[bytes] = []
+        self.payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
         # The next five fields describe the frame that is being built.
@@ -238,14 +238,14 @@ class PublishedTopic(SendQueue):
         self._frame_options: BroadcastOptions | None = None
         # The trace headers and the encoding are those of the last entry of ``_record_groups``.
         self._trace: TraceHeaders | None = None
-        self._encoding = BYTES
+        self.encoding = BYTES
 
         # The numbers of the latest HIGH or CRITICAL frame, and of the latest CRITICAL frame. 0 means none.
         self._last_urgent_number = 0
         self._last_critical_number = 0
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
         self._urgent_excess_bytes = 0
-        self._next_number = past.next_record
+        self.next_number = past.next_record
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
         self.undelivered_bytes = 0
@@ -262,27 +262,24 @@ class PublishedTopic(SendQueue):
     # -- building a frame ----------------------------------------------------------------------------------------------
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
-        """Add a message to the next frame. This is a faster ``append`` for small, keyless, normal-priority messages."""
-        if self.sender == from_agent and encoding is self._encoding:
-            self._payloads.append(payload)
-        elif self._record_groups or type(encoding) is not Encoding:
+        """Add a small, keyless, normal-priority message. This is faster than ``append`` if it begins a frame."""
+        if self._record_groups or type(encoding) is not Encoding:
             check_encoding(encoding)
             return Receipt(self, self.append(from_agent, payload, encoding=encoding))
+        # The message begins a new frame. This inlines ``_open_record_group``, to save a call.
+        self.payloads = payloads = [payload]
+        if encoding is BYTES:
+            self._record_groups = [TopicRecordGroup(from_agent, payloads)]
         else:
-            # The message begins a new frame. This branch inlines ``_open_record_group``, to save a call.
-            self._payloads = payloads = [payload]
-            if encoding is BYTES:
-                self._record_groups = [TopicRecordGroup(from_agent, payloads)]
-            else:
-                self._record_groups = [EncodedTopicRecordGroup(from_agent, payloads, encoding=encoding)]
-            self._encoding = encoding
-            self.sender = from_agent
-            self._priority = NORMAL
-            self._trace = None
-            self._parts.flusher.add(self)
+            self._record_groups = [EncodedTopicRecordGroup(from_agent, payloads, encoding=encoding)]
+        self.encoding = encoding
+        self.sender = from_agent
+        self._priority = NORMAL
+        self._trace = None
+        self._parts.flusher.add(self)
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
-        number = self._next_number
-        self._next_number = number + 1
+        number = self.next_number
+        self.next_number = number + 1
         return Receipt(self, number)
 
     def append(
@@ -307,7 +304,7 @@ class PublishedTopic(SendQueue):
             or record_group.from_agent != from_agent
             or (record_group.keys is not None) != bool(key)
             or trace is not self._trace
-            or encoding is not self._encoding
+            or encoding is not self.encoding
             or is_droppable is not record_group.is_droppable
         ):
             record_group = self._open_record_group(from_agent, key, trace, encoding, is_droppable)
@@ -316,8 +313,8 @@ class PublishedTopic(SendQueue):
         if record_group.keys is not None:
             record_group.keys.append(key)
             size += len(key) if key.isascii() else len(key.encode())
-        number = self._next_number
-        self._next_number = number + 1
+        number = self.next_number
+        self.next_number = number + 1
         self.budget -= size
         pending_bytes = self.budget_base - self.budget
         if pending_bytes > self.frame_bytes:
@@ -330,11 +327,11 @@ class PublishedTopic(SendQueue):
         """Add an empty record group to the frame, using the smallest wire type that can describe its messages."""
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
-        self._payloads = payloads
+        self.payloads = payloads
         is_plain = self._priority == NORMAL and trace is None and not key and not is_droppable
         self.sender = from_agent if is_plain else NO_SENDER
         self._trace = trace
-        self._encoding = encoding
+        self.encoding = encoding
         if trace is not None:
             self.budget -= sum(len((name + value).encode(errors="replace")) for name, value in trace.items())
 
@@ -382,10 +379,10 @@ class PublishedTopic(SendQueue):
         record_group.payloads.append(payload)
         if record_group.keys is not None:
             record_group.keys.append(key)
-        self._next_number += 1
+        self.next_number += 1
         self.flush()
         self._frame_options = None
-        return self._next_number - 1
+        return self.next_number - 1
 
     def have_expired(self, numbers: range) -> bool:
         """Whether all these messages have outlived their TTL. Only broadcasts can have one."""
@@ -393,7 +390,7 @@ class PublishedTopic(SendQueue):
 
     def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, options: SendOptions) -> int:
         """Send the end-to-end encrypted payload ``sealed`` in its own frame. Returns the message number."""
-        message_id = f"{self.receipt_prefix}{self._next_number:x}"
+        message_id = f"{self.receipt_prefix}{self.next_number:x}"
         priority = options.priority
         fields = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", fields, trace, priority, options.encoding, options.is_droppable)
@@ -408,7 +405,7 @@ class PublishedTopic(SendQueue):
 
     @property
     def unsent_count(self) -> int:
-        return self._next_number - self.machine.next_record
+        return self.next_number - self.machine.next_record
 
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
@@ -456,12 +453,12 @@ class PublishedTopic(SendQueue):
             return None
 
         self._record_groups = []
-        self._payloads = []
+        self.payloads = []
         self.sender = NO_SENDER
         first = machine.next_record
         group = self.origin.group
         statistics = runtime.statistics
-        count = self._next_number - first
+        count = self.next_number - first
         timestamp_ms = runtime.wall_ns() // 1_000_000
         # The frame's size is 0 until it has been encoded.
         frame = PublishedMessages(record_groups, first, timestamp_ms, 0, self._frame_options, self._priority)
@@ -595,10 +592,10 @@ class PublishedTopic(SendQueue):
 
         # Encode the frame, and keep it for retransmission, as ``_send_frame`` does.
         self._record_groups = []
-        self._payloads = []
+        self.payloads = []
         self.sender = NO_SENDER
         first = machine.next_record
-        count = self._next_number - first
+        count = self.next_number - first
         now = batch.now
         runtime = self._runtime
         wire_frame = VersionedTopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups)
@@ -1008,7 +1005,7 @@ class PublishedTopic(SendQueue):
     @property
     def undelivered_count(self) -> int:
         """The number of messages that local agents get in the next iteration of the event loop."""
-        return self._next_number - (self._undelivered[0].first if self._undelivered else self.machine.next_record)
+        return self.next_number - (self._undelivered[0].first if self._undelivered else self.machine.next_record)
 
     @property
     def throttled_backlog_bytes(self) -> int:

@@ -218,7 +218,9 @@ class Backlog:
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
         if count and not batch.is_durable:
-            self._apply_allowances(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
+            updates = self._pressure.departed(count, count * batch.credit_bytes, batch.priority)
+            if updates:
+                self._apply_allowances(updates)
 
     def return_credit(self, batch: Batch, count: int) -> None:
         """Return the credit of these messages to their sender, or stop counting them as buffered."""
@@ -229,7 +231,7 @@ class Backlog:
 
         The credit must be returned first, because ``stop_counting`` may turn the batch into a buffered one.
         """
-        self.return_credit(batch, count)
+        self._buffered_bytes.release(batch, count * batch.credit_bytes)
         self.stop_counting(batch, count)
 
     # -- expiry, readiness, policy and closing -------------------------------------------------------------------------

@@ -45,7 +45,6 @@ from zmesh.messaging.mailboxes.handlers import (
     handler_name,
     is_coroutine_function,
     is_streamed,
-    is_unchanged,
     joined_items,
 )
 from zmesh.messaging.mailboxes.outcomes import HandlerOutcomes
@@ -87,6 +86,64 @@ class Mailbox:
     messages that alternate between agents, and ``_start_deferred`` for requests without a task. They repeat some code,
     because a shared function would cost a call per message.
     """
+
+    # Without slots, CPython 3.11 is slow to access an object with so many attributes: up to 5 % of a delivery.
+    __slots__ = (
+        "__weakref__",
+        "_always_awaitable",
+        "_answers",
+        "_awaited_outcomes",
+        "_batches",
+        "_concurrency",
+        "_concurrency_before_pause",
+        "_context",
+        "_deferring_handler",
+        "_handler",
+        "_handlers",
+        "_is_backlog_scheduled",
+        "_is_multiplexed",
+        "_is_saturated",
+        "_last_prefetched",
+        "_link_credit_bytes",
+        "_max_bytes",
+        "_max_unmetered_bytes",
+        "_other_inputs",
+        "_outcomes",
+        "_postponed_at",
+        "_prefetch",
+        "_reporter",
+        "_running_buffer",
+        "_stalled_since",
+        "_start_quota",
+        "_starter",
+        "_starting_batch",
+        "_statistics",
+        "_suspended",
+        "_timers",
+        "_tracing",
+        "_unmetered_bytes",
+        "agent_id",
+        "backlog",
+        "batch_handler",
+        "clock",
+        "closed",
+        "delivered",
+        "drops",
+        "failures",
+        "filter_batch",
+        "is_gap_ahead",
+        "is_handing_over",
+        "load_observer",
+        "on_dropped",
+        "position",
+        "reader",
+        "round_end",
+        "running_bytes",
+        "stuck_after_s",
+        "subscriber",
+        "takes_views",
+        "turns",
+    )
 
     def __init__(
         self,
@@ -183,7 +240,7 @@ class Mailbox:
             self._reporter,
             statistics,
             losses,
-            clock,
+            handlers.turn_scheduler,
             has_handler=handler is not None,
         )
         self._always_awaitable = is_coroutine_function(handler)
@@ -541,6 +598,7 @@ class Mailbox:
         call.initial_context = context.copy()
         clock = self.clock
         check_at = self.turns.check_at
+        cancelling = type(task).cancelling  # Looking the method up for each message would cost 3 %.
         for message in batch.messages:
             try:
                 result = handler(message)
@@ -566,7 +624,7 @@ class Mailbox:
                 check_at = self.turns.check_at
             # This hot path inlines ``is_unchanged``.
             try:
-                if context != call.initial_context or task.cancelling():
+                if context != call.initial_context or cancelling(task):
                     break
             except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
                 break
@@ -855,7 +913,11 @@ class Mailbox:
             mailbox._starting_batch = None
             if clock() > call.check_at and mailbox._check_interleaved(call):
                 return
-            if task.cancelling() or not is_unchanged(context, initial_context):
+            # This hot path inlines ``is_unchanged``.
+            try:
+                if context != initial_context or task.cancelling():
+                    return
+            except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
                 return
 
     def track_interleaved(self, call: InterleavedCall) -> int:

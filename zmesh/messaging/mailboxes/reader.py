@@ -28,6 +28,7 @@ from zmesh.messaging.mailboxes.handlers import (
     describe_expected,
     for_log,
 )
+from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.protocol.durable.effects import UNDECODABLE
 
@@ -46,7 +47,7 @@ class BacklogReader:
         reporter: FailureReporter,
         statistics: Counters,
         losses: Losses,
-        clock: Callable[[], float],
+        scheduler: TurnScheduler,
         *,
         has_handler: bool,
     ) -> None:
@@ -57,7 +58,7 @@ class BacklogReader:
         self._statistics = statistics
         # The senders of these messages want to be told when they have been handled.
         self._watched = losses.watched
-        self._clock = clock
+        self._scheduler = scheduler
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
         self._last_waiter: asyncio.Task[Any] | None = None
@@ -79,7 +80,7 @@ class BacklogReader:
                     continue
                 if not batch.left:
                     self._backlog.remove(batch)
-                if self._backlog:
+                if self.waiters and self._backlog:
                     self.wake()  # The arrival of a batch wakes only one reader, so wake the next.
                 return message
             if self._is_closed:
@@ -111,7 +112,8 @@ class BacklogReader:
 
         Each message that leaves the backlog is released, which returns its flow control credit to the sender.
         """
-        if batch.deadline is not None and self._clock() > batch.deadline:
+        now = self._scheduler.record_progress()
+        if batch.deadline is not None and now > batch.deadline:
             expired_count = self._reporter.drop_expired(batch)
             self._backlog.release(batch, expired_count)
         # ``batch.messages`` is an iterator, so this loop continues where the last call has stopped.
@@ -120,7 +122,7 @@ class BacklogReader:
             self._backlog.release(batch, 1)
             needs_answer = batch.reply_to is not None
             if needs_answer:
-                is_accepted = self._reporter.prepare_or_reject(batch, message, self._clock())
+                is_accepted = self._reporter.prepare_or_reject(batch, message, now)
                 if not is_accepted:
                     continue
 

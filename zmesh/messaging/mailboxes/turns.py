@@ -56,10 +56,21 @@ class TurnScheduler:
         self.waiting: dict[Turns, None] = {}
         # This counts what the node has received apart from messages: replies, other records, and departures.
         self.other_inputs = 0
+        # If the event loop has not run its timers by this time, ``send_notice`` must tell the publishers that this node
+        # is only busy. ``BusyNotices`` sets the function, and the time is infinite until a published frame arrives.
+        self.notice_due_at = inf
+        self.send_notice: Callable[[float], None]
         self._turn_count = 0
         self._arrivals = 0
         self._quiet_ticks_left = 0
         self._read_until = 0.0
+
+    def record_progress(self) -> float:
+        """Send a notice if one is due, because a message has been handled. Returns the time."""
+        now = self.clock()
+        if now >= self.notice_due_at:
+            self.send_notice(now)
+        return now
 
     def add(self, turns: Turns) -> None:
         if not self.waiting:
@@ -122,7 +133,7 @@ class Turns:
 
     def check(self) -> bool:
         """Hold the mailbox if the call that has just returned or suspended was slow. Returns whether it has."""
-        now = self._clock()
+        now = self._scheduler.record_progress()
         elapsed_s = now - self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
         if elapsed_s < 2 * CHECK_INTERVAL_S:
@@ -145,7 +156,7 @@ class Turns:
         """Like ``check``, for a call that has suspended earlier. Unless its step was timed, it may only have waited."""
         if self._is_in_later_step:
             return self.check()
-        now = self._clock()
+        now = self._scheduler.record_progress()
         is_late = now > self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
         return is_late
