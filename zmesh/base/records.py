@@ -419,8 +419,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 11
 
     @property
-    def supports_early_polls(self) -> bool:
-        """Whether the node polls a late neighbour early, so that heartbeats to it can pause in a small mesh too."""
+    def supports_extra_polls(self) -> bool:
+        """Whether the node sends extra polls to a late neighbour, and so accepts pauses in a small mesh too."""
         return self.protocol_revision >= 11
 
     @property

@@ -53,10 +53,10 @@ POLL_NUMBER: Final = -1
 NO_HEARTBEAT_YET: Final = -3
 # A new neighbour gets this many heartbeats without pauses, because it may not have the view yet, and would miss them.
 FIRST_BEATS: Final = 3
-# A neighbour that alternates is polled after this share of ``poll_after_s``, and again after each further step.
-EARLY_POLL_SHARE: Final = 0.6
-EARLY_POLL_STEP: Final = 0.25
-# Heartbeats alternate only if ``suspect_after_s`` is at least this many intervals, which leaves time for early polls.
+# A silent neighbour that alternates is also polled after these shares of ``suspect_after_s``: twice before it is
+# overdue, and once when its last heartbeat before a suspicion would come at the full rate.
+EXTRA_POLL_SHARES: Final = (0.375, 0.5, 0.95)
+# Heartbeats alternate only if ``suspect_after_s`` is at least this many intervals, which leaves time for extra polls.
 MIN_INTERVALS_TO_ALTERNATE: Final = 4
 # A neighbour that was pausing has this share of a leader's ``ask_wait_s`` to answer a poll. The rest is left for the
 # query and the accusation to travel.
@@ -159,7 +159,7 @@ class Neighbour:
     connect is treated as a pause too.
 
     In a small mesh, FAST neighbours *alternate*: each gets every second heartbeat. One lost heartbeat would then make
-    its sender overdue, so two *early polls* replace the skipped ones. Like all polls, they restore the full rate.
+    its sender overdue, so *extra polls* replace the skipped ones. Like all polls, they restore the full rate.
 
     The timeouts count from ``silent_since``. Suppose that the interval is 1 s, ``suspect_after_s`` is 2, and a last
     heartbeat arrives at time 10, with a pause of 3. Silence then counts from 13, and the next heartbeat is due at 14.
@@ -336,14 +336,25 @@ class Neighbour:
     def next_poll_at(self) -> float:
         """The time of the next poll, if the neighbour is monitored.
 
-        Normally a poll follows ``poll_after_s`` of silence, and an early poll comes sooner. A neighbour that has never
+        Normally a poll follows ``poll_after_s`` of silence, and an extra poll comes sooner. A neighbour that has never
         answered is polled without a wait, unless it was given time to connect.
         """
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
             return self.poll_not_before
-        share = EARLY_POLL_SHARE if self.alternates else 1.0
-        return max(self.poll_not_before, self.silent_since + share * self.poll_after_s)
+        wait_s = EXTRA_POLL_SHARES[0] * self.timings.suspect_after_s if self.alternates else self.poll_after_s
+        return max(self.poll_not_before, self.silent_since + wait_s)
+
+    def record_poll(self, now: float) -> None:
+        """Plan the next poll. A neighbour that is pausing is overdue from now on, unless it alternates."""
+        has_regular_polls = self.poll_not_before < FOREVER
+        if has_regular_polls:
+            self.poll_not_before = now + self.timings.interval_s
+        if self.alternates:
+            extra_polls = [self.silent_since + share * self.timings.suspect_after_s for share in EXTRA_POLL_SHARES]
+            self.poll_not_before = min(at for at in (self.poll_not_before, self.overdue_at, *extra_polls) if at > now)
+        else:
+            self.paused_until = min(self.paused_until, now - self.poll_after_s)
 
     def record_pause(self, now: float, number: int, beats: int) -> None:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
@@ -553,15 +564,9 @@ class FailureDetector:
         state.effects.append(ProbePort(neighbour.alive.contact))
 
     def _poll(self, neighbour: Neighbour) -> None:
-        """Ask for a heartbeat. In a wide view, a neighbour that is pausing is overdue from now on."""
+        """Ask for a heartbeat."""
         state = self.state
-        if not neighbour.alternates:
-            neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
-        has_regular_polls = neighbour.poll_not_before < FOREVER
-        if neighbour.alternates and state.now < neighbour.overdue_at:
-            neighbour.poll_not_before = min(state.now + EARLY_POLL_STEP * neighbour.poll_after_s, neighbour.overdue_at)
-        elif has_regular_polls:
-            neighbour.poll_not_before = state.now + neighbour.timings.interval_s
+        neighbour.record_poll(state.now)
         poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
         state.send_to(neighbour.alive.contact, poll)
 

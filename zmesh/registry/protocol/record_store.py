@@ -127,7 +127,7 @@ class RecordStore:
             record = known_record(self._stored[node_id].encoded)
         except (KeyError, ProtocolViolation):
             return False
-        return record.supports_early_polls if self.state.view.is_small_mesh else record.supports_heartbeat_pauses
+        return record.supports_extra_polls if self.state.view.is_small_mesh else record.supports_heartbeat_pauses
 
     def busy_limit_of(self, node_id: str) -> float:
         """A node's busy limit in seconds, or 0 if it serves no functions.

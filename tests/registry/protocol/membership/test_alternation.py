@@ -1,4 +1,4 @@
-"""In a small mesh, ring neighbours get every second heartbeat, and early polls make up for the skipped ones."""
+"""In a small mesh, ring neighbours get every second heartbeat, and extra polls make up for the skipped ones."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_only_ring_neighbour_and_nodes_of_one_machine_get_every_heartbeat(machin
     assert set().union(*pauses_at_rest(Machines(nodes(machines, each))).values()) == {0}
 
 
-def test_heartbeats_do_not_alternate_if_the_timeout_leaves_no_time_for_early_polls() -> None:
+def test_heartbeats_do_not_alternate_if_the_timeout_leaves_no_time_for_extra_polls() -> None:
     mesh = Machines(nodes(3, 1), settings=membership_settings(Timings(suspect_after_s=0.99)))
     assert list(pauses_at_rest(mesh).values()) == [{0}] * 6
 
@@ -84,18 +84,30 @@ def test_lost_heartbeat_restores_the_full_rate_and_alarms_nobody_else() -> None:
     assert pauses[-1] == 1
 
 
-def test_silent_neighbour_is_polled_twice_before_it_is_overdue_and_suspected_a_pause_later() -> None:
+def test_silent_neighbour_gets_three_extra_polls_and_is_suspected_a_pause_later() -> None:
     mesh = Machines(nodes(3, 1))
     sender, receiver, _ = mesh.names
     run_until_pause(mesh, sender, receiver)
     mesh.world.network.apply(Rule((sender,), (receiver,), cut=True))
     began = mesh.world.now
-    for at_s, polls in [(0.6, 0), (0.65, 1), (0.75, 1), (0.8, 2), (0.85, 2), (0.9, 3), (1.1, 3), (1.2, 4)]:
-        mesh.world.run_for(began + at_s - mesh.world.now)
-        assert sum(beat.wants_answer for beat in heartbeats(mesh, receiver, sender)) == polls
-    assert mesh.node(receiver).machine.suspects() == []
-    mesh.world.run_for(0.06)
-    assert mesh.node(receiver).machine.suspects() == [sender]
+    polled_after_s = []
+    while not mesh.node(receiver).machine.suspects():
+        mesh.sent.clear()
+        mesh.world.run_for(0.005)
+        polled_after_s += [mesh.world.now - began for beat in heartbeats(mesh, receiver, sender) if beat.wants_answer]
+    # The pause lasts 0.25 s. The neighbour is overdue at the third poll, and a suspect at the last one.
+    assert polled_after_s == pytest.approx([0.625, 0.75, 0.875, 1.125, 1.2, 1.25], abs=0.011)
+
+
+def test_nodes_outside_the_ring_are_checked_only_once_a_neighbour_is_overdue() -> None:
+    mesh = Machines(nodes(8, 1))
+    sender = mesh.names[3]
+    receiver = mesh.node(sender).machine.state.heartbeat_partners[0]
+    run_until_pause(mesh, sender, receiver)
+    mesh.world.network.apply(Rule((sender,), (receiver,), cut=True))
+    for wait_s, receivers in [(0.85, 2), (0.05, 7)]:
+        mesh.world.run_for(wait_s)
+        assert len({to for source, to, _ in mesh.sent if source == receiver}) == receivers
 
 
 @pytest.mark.parametrize(("silent_s", "vouches"), [(0.5, True), (0.6, False)])
