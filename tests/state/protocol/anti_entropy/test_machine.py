@@ -9,6 +9,7 @@ import pytest
 from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.large import compare
 from tests.state.protocol.anti_entropy.mesh import Mesh, everywhere, only
+from zmesh.state.channel import SMALL_BYTES
 from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings, ShardCopy
 from zmesh.state.protocol.anti_entropy.effects import (
@@ -21,7 +22,8 @@ from zmesh.state.protocol.anti_entropy.effects import (
     Synchronised,
 )
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
-from zmesh.state.protocol.anti_entropy_messages import PageRequest, Push, ReadRequest, ShardPage
+from zmesh.state.protocol.anti_entropy_codec import encode_anti_entropy
+from zmesh.state.protocol.anti_entropy_messages import Ack, PageRequest, Push, ReadRequest, ShardPage
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import ItemKind, shard_of
 
@@ -291,6 +293,26 @@ def test_a_write_is_acknowledged_when_it_is_on_the_disk(writer: str) -> None:
     mesh.is_committing = True
     mesh.settle()
     assert sorted(held(mesh, writer)) == [name for name in "abc" if name != writer]
+
+
+@pytest.mark.parametrize(("count", "messages"), [(1, 1), (200, 1), (201, 2), (2000, 10)])
+def test_the_acks_of_one_commit_share_small_messages(count: int, messages: int) -> None:
+    mesh = Mesh(["a", "b"], everywhere("a", "b"))
+    mesh.run_for(3.0)
+    mesh.is_committing = False
+    request_ids = range(2**62, 2**62 + count)
+    for request_id in request_ids:
+        key = str(request_id)
+        mesh.shard("a", shard_of(key)).put(key, ItemKind.REGISTER, b"", b"", 1)
+        mesh.do("a", mesh.machines["a"].quorums.request_acks(request_id, shard_of(key), key))
+    for name, machine in mesh.machines.items():
+        assert held(mesh, "a") == []
+        mesh.do(name, machine.committed(mesh.now, *machine.begin_commits()))
+        mesh.settle()
+    acks = [message for _, _, message in mesh.sent if isinstance(message, Ack)]
+    assert len(acks) == messages
+    assert max(len(encode_anti_entropy(ack)) for ack in acks) < SMALL_BYTES
+    assert sorted(effect.request_id for effect in mesh.effects["a"] if isinstance(effect, Acked)) == list(request_ids)
 
 
 def test_acks_are_requested_again_from_a_replica_that_comes_back() -> None:

@@ -532,9 +532,14 @@ class AntiEntropy:
         """Record that a shard's commit has failed. The next one will contain its changes."""
         self.copies[number].shard.failed()
 
-    def committed(self, now: float, number: int) -> list[Effect]:
-        """Record that a shard's commit is on the disk, so that it may be sent to other nodes."""
-        copy = self.copies[number]
+    def committed(self, now: float, *numbers: int) -> list[Effect]:
+        """Record that the commits of these shards are on the disk, so that they may be sent to other nodes."""
+        for number in numbers:
+            self._finish_commit(now, self.copies[number])
+        # The acks go first, because callers wait for them.
+        return self.quorums.take_acks() + self._effects.take()
+
+    def _finish_commit(self, now: float, copy: ShardCopy) -> None:
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
 
@@ -543,7 +548,7 @@ class AntiEntropy:
         request_ids_for_push = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
-                self.quorums.acknowledge(number, follow_up)
+                self.quorums.acknowledge(copy.number, follow_up)
             elif isinstance(follow_up, AckRequest):
                 request_ids_for_push += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
 
@@ -562,7 +567,6 @@ class AntiEntropy:
                 self._downloads.request_page(now, copy, follow_up.download)
         self._pushes.flush_if_due(now, copy)
         self._effects.report_synchronised(copy)
-        return self._effects.take()
 
     # -- serving as the home of other nodes ----------------------------------------------------------------------------
 

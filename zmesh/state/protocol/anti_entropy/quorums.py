@@ -28,6 +28,7 @@ from zmesh.state.protocol.anti_entropy.effects import (
     EffectQueue,
     QuorumRefused,
     ReadAnswered,
+    SendShardMessage,
 )
 from zmesh.state.protocol.anti_entropy.pages import (
     MAX_SPANS,
@@ -44,6 +45,8 @@ from zmesh.state.protocol.crdt import KeyDelta
 
 # This many requests may wait until the epoch is known. Further ones are refused.
 MAX_EARLY: Final = 1000
+# An ack with this many request ids is still small enough to bypass a congested link.
+IDS_PER_ACK: Final = 200
 
 
 class AckDue(NamedTuple):
@@ -87,6 +90,8 @@ class QuorumExchange:
         # The keys are the request ids that have been sent. Each value is the set of nodes whose acks must be ignored,
         # because they have since reported that they had no copy (see ``receive_ack``).
         self._sent_request_ids: dict[int, dict[str, None]] = {}
+        # ``acknowledge`` has collected these request ids for each node.
+        self._unsent_acks: dict[str, list[int]] = {}
         # These requests arrived before this node knew the epoch. Each is paired with its sender.
         self._early: list[tuple[str, Push | ReadRequest]] = []
 
@@ -192,13 +197,27 @@ class QuorumExchange:
         may_answer_now = copy is None or copy.shard.after_commit(due)
         if may_answer_now:
             self.acknowledge(push.shard, due)
+            self._effects.pending += self.take_acks()
 
     def acknowledge(self, number: int, due: AckDue) -> None:
-        """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
+        """Confirm with the next ``take_acks`` that data is on this disk.
+
+        Refuse instead if a newer epoch has begun, because the shard may have moved without that data.
+        """
         if self.quorum_copy(number, due.epoch) is None:
             self._effects.reply(due.node, QuorumRefusal(due.request_ids, self.placement.epoch), is_urgent=True)
         else:
-            self._effects.reply(due.node, Ack(due.request_ids, self.placement.epoch), is_urgent=True)
+            self._unsent_acks.setdefault(due.node, []).extend(due.request_ids)
+
+    def take_acks(self) -> list[Effect]:
+        """Return the messages that give each node its confirmations together, whatever their shards."""
+        effects: list[Effect] = []
+        for node, request_ids in self._unsent_acks.items():
+            for first in range(0, len(request_ids), IDS_PER_ACK):
+                ack = Ack(tuple(request_ids[first : first + IDS_PER_ACK]), self.placement.epoch)
+                effects.append(SendShardMessage(node, ack, is_urgent=True))
+        self._unsent_acks.clear()
+        return effects
 
     def receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
         if self.defer_if_early(sender, read):
