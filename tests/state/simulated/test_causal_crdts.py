@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
-from tests.support.real_meshes import agents
+from tests.support.real_meshes import agents, node_of
 from zmesh.state.weak.committer import COMMIT_S
 
 CAUSAL = zmesh.ConsistencyLevel.CAUSAL
@@ -91,8 +91,9 @@ async def test_writer_that_is_killed_before_its_commit_blocks_nobody(mesh: Direc
     board = writer.network.state.register("board", consistency=CAUSAL)
     await writer.call(board.set, "old")
     await asyncio.sleep(2)
+    node_of(writer.network).state_host.weak.committer.is_scheduled = True  # The commit never begins.
     writer.call(board.set, "new")
-    await asyncio.sleep(COMMIT_S / 2)
+    await asyncio.sleep(0.1)
     mesh.kill("writer")
     await asyncio.sleep(2)
     assert await survivor.call(survivor.network.state.register("board", consistency=CAUSAL).value) == "old"
