@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from math import inf
@@ -35,7 +35,6 @@ from typing import Any, Final, NamedTuple, Protocol
 from zmesh.base.backoff import Backoff
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
-from zmesh.base.process.tasks import sliding_timeout
 from zmesh.errors import ConcurrentWrites, InternalError, MinorityPartition, UsageError
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.lost_updates import REVISION
@@ -61,6 +60,7 @@ from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import LocalCrdt, PartsView, Versioned, joined_clocks
 from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.quorum_queue import WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES, QuorumQueue
+from zmesh.state.weak.quorum_timers import POLL_S, PollTimer, TimeLimit
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
@@ -260,8 +260,6 @@ class CausalCrdt(LocalCrdt):
 
 # Request ids begin at the incarnation, a time in ms, shifted by this many bits. No process uses a million per ms.
 REQUEST_ID_BITS: Final = 20
-# A waiting operation checks at this interval whether enough replicas are up.
-POLL_S: Final = 0.1
 # The operation fails once too few replicas have been up for this long.
 OUTAGE_AFTER_S: Final = 0.5
 # A request that may have been lost is sent again to all replicas after this backoff.
@@ -279,8 +277,7 @@ class QuorumRoundTrip:
         self.interruptions_at_request = 0  # ``Replicator.interruptions`` had this value at the last request.
         # A replica has named this newer epoch when it refused the request.
         self.newer_epoch = 0
-        # This event is set once a majority has answered, or there is a newer epoch.
-        self.changed = asyncio.Event()
+        self._waiter: asyncio.Future[None] | None = None
 
     def begin_request(self, interruptions: int) -> None:
         """Forget what went wrong with the previous request. The answers to it still count."""
@@ -293,7 +290,7 @@ class QuorumRoundTrip:
         if replica_epoch > self.epoch:
             # The shard may have other replicas now, so the round trip must start again.
             self.newer_epoch = max(self.newer_epoch, replica_epoch)
-            self.changed.set()
+            self._wake()
             return
 
         # A replica refuses if it has lost data, for example. Older zmesh versions answer even before they know an
@@ -310,7 +307,22 @@ class QuorumRoundTrip:
     def add(self, node: str) -> None:
         """Count a replica that has done what was asked."""
         if self.tally.add(node):
-            self.changed.set()
+            self._wake()
+
+    async def wait(self, timer: PollTimer) -> bool:
+        """Wait for a majority, a newer epoch or the next poll. Returns whether a majority has answered."""
+        if not self.newer_epoch:
+            self._waiter = asyncio.get_running_loop().create_future()
+            timer.add(self._wake)
+            try:
+                await self._waiter
+            finally:
+                timer.discard(self._wake)
+        return self.tally.is_done
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
 
 class Quorum(Eventual):
@@ -332,6 +344,7 @@ class Quorum(Eventual):
         # Late answers to the previous process match none of these request ids.
         self._request_ids = count(incarnation << REQUEST_ID_BITS)
         self._clock = asyncio.get_running_loop().time
+        self._timer = PollTimer()
         self._queue = QuorumQueue()
         # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
         self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
@@ -386,10 +399,12 @@ class Quorum(Eventual):
         """
         known = tuple(self._store.shard(use).items(key))
         answers = await self._read(use, key, timeout_s, known)
+        short_answers = [answer for answer in answers if answer.shared is not None]
+        if not short_answers:
+            return answers
         named_writers = {dot.replica_id for dot in known}
         other_dots = {dot for dot in self._store.shard(use).items(key) if dot.replica_id not in named_writers}
-        # ``shared`` is None in a full answer.
-        if all(answer.shared is None or other_dots <= answer.dots for answer in answers):
+        if all(other_dots <= answer.dots for answer in short_answers):
             return answers
         return await self._read(use, key, timeout_s, known=None)
 
@@ -422,32 +437,35 @@ class Quorum(Eventual):
         Answers to all request ids of an epoch count, so the work of a slow replica is not wasted.
         """
         store = self._store
-        trip = None
         backoff_s = ASK_AGAIN.first_s
         # Epochs are agreed in the Raft store, which may not exist yet. Creating it does not use up a default timeout.
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
-        async with self._time_limit(use, timeout_s), AsyncExitStack() as open_requests:
+        async with self._time_limit(use, timeout_s):
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
-                if trip is None or trip.epoch != epoch:
-                    # A new epoch may have other replicas, so the earlier answers no longer count.
-                    await open_requests.aclose()
-                    trip = QuorumRoundTrip(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
+                # A new epoch may have other replicas, so the answers of an earlier one do not count.
+                trip = QuorumRoundTrip(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
+                request_ids = []
+                try:
+                    while store.epochs.number == epoch:
+                        request_id = next(self._request_ids)
+                        request_ids.append(request_id)
+                        store.replicator.expect_answers(request_id, trip.take)
+                        trip.begin_request(store.replicator.interruptions)
+                        await ask(request_id, trip)
+                        if store.counts_own_copy(use.number, epoch):
+                            trip.add(self._own)
 
-                request_id = next(self._request_ids)
-                store.replicator.expect_answers(request_id, trip.take)
-                open_requests.callback(store.replicator.forget, request_id)
-                trip.begin_request(store.replicator.interruptions)
-                await ask(request_id, trip)
-                if store.counts_own_copy(use.number, epoch):
-                    trip.add(self._own)
-
-                has_majority = await self._wait_for_majority(use, trip, backoff_s)
-                if has_majority:
-                    return trip.answers
-                backoff_s = ASK_AGAIN.longer(backoff_s)
+                        has_majority = await self._wait_for_majority(use, trip, backoff_s)
+                        if has_majority:
+                            return trip.answers
+                        backoff_s = ASK_AGAIN.longer(backoff_s)
+                        await store.open()
+                finally:
+                    for request_id in request_ids:
+                        store.replicator.forget(request_id)
 
     async def _wait_for_majority(self, use: ShardUse, trip: QuorumRoundTrip, backoff_s: float) -> bool:
         """Wait until a majority has answered, and return True.
@@ -459,23 +477,22 @@ class Quorum(Eventual):
         polls = 0
         epochs = self._store.epochs
         while not trip.tally.is_done:
-            try:
-                async with asyncio.timeout(POLL_S):
-                    await trip.changed.wait()
-            except TimeoutError:
-                polls += 1
-                if polls * POLL_S >= self._ask_again_after_s(trip, backoff_s):
-                    return False
-
-                are_enough_up = trip.tally.can_be_done(self._store.shard_map.may_answer)
-                without_majority_s = 0.0 if are_enough_up else without_majority_s + POLL_S
-                if without_majority_s > OUTAGE_AFTER_S:
-                    self._outages.record_replicas_down()
-                    raise self._outages.no_majority_error(use.number) from None
+            has_majority = await trip.wait(self._timer)
             # A refusal can arrive before this node knows the epoch that it names.
-            if max(trip.newer_epoch, epochs.number) > trip.epoch:
+            if trip.newer_epoch or epochs.number > trip.epoch:
                 await epochs.wait_for(trip.newer_epoch)
                 return False
+            if has_majority:
+                break
+
+            polls += 1
+            if polls * POLL_S >= self._ask_again_after_s(trip, backoff_s):
+                return False
+            are_enough_up = trip.tally.can_be_done(self._store.shard_map.may_answer)
+            without_majority_s = 0.0 if are_enough_up else without_majority_s + POLL_S
+            if without_majority_s > OUTAGE_AFTER_S:
+                self._outages.record_replicas_down()
+                raise self._outages.no_majority_error(use.number)
         return True
 
     def _ask_again_after_s(self, trip: QuorumRoundTrip, backoff_s: float) -> float:
@@ -515,18 +532,15 @@ class Quorum(Eventual):
         finally:
             use.watchers -= 1
 
-    @asynccontextmanager
-    async def _time_limit(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
+    def _time_limit(self, use: ShardUse, timeout_s: float) -> TimeLimit:
         """Limit the duration of the block, and turn a timeout into a ``MinorityPartition`` that names the cause."""
-        is_default = isinstance(timeout_s, DefaultTimeout)
-        try:
-            # A default timeout restarts when an operation that was already running succeeds, because on a slow link
-            # this one may only be waiting behind it.
-            async with sliding_timeout(self._queue.countdown(timeout_s)) if is_default else asyncio.timeout(timeout_s):
-                yield
-        except TimeoutError:
-            cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
-            raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
+        # A default timeout restarts when an operation that was already running succeeds, because on a slow link this
+        # one may only be waiting behind it.
+        remaining_s = self._queue.countdown(timeout_s) if isinstance(timeout_s, DefaultTimeout) else None
+        return TimeLimit(timeout_s, remaining_s, self._timer, partial(self._cause_of_timeout, use.number))
+
+    def _cause_of_timeout(self, number: int) -> object:
+        return self._store.committer.disk_error or self._store.why_no_quorum(number)
 
 
 class _QuorumOutage(NamedTuple):

@@ -89,6 +89,41 @@ async def test_replica_that_stores_nothing_fails_the_whole_burst_in_one_timeout(
 
 
 @directed
+async def test_default_timeout_of_each_operation_counts_from_its_own_start(mesh: DirectedMesh) -> None:
+    near, far = await two_replicas(mesh)
+    fill_disk(far)
+
+    async def time_to_fail(number: int) -> float:
+        await asyncio.sleep(0.037 * number)
+        began = mesh.now
+        with pytest.raises(zmesh.MinorityPartition, match="responded within 5 s: the replicas are busy"):
+            await near.network.state.put("first", b"", consistency=QUORUM)
+        return mesh.now - began
+
+    # The second round needs the timer again after it has run out.
+    for _ in range(2):
+        durations = await near.call(lambda: asyncio.gather(*map(time_to_fail, range(10))))
+        assert durations == pytest.approx([TIMEOUT_S] * 10, abs=0.02)
+        await asyncio.sleep(1)
+
+
+@directed
+async def test_quick_operations_share_one_timer(mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    near, _ = await two_replicas(mesh)
+    await burst(near, "put", 100, b"")
+    timers = []
+
+    async def count_timers() -> None:
+        loop = asyncio.get_running_loop()
+        call_at = loop.call_at
+        monkeypatch.setattr(loop, "call_at", lambda *args, **options: timers.append(args) or call_at(*args, **options))
+
+    await near.call(count_timers)
+    assert await burst(near, "put", 100, b"") == {zmesh.DistributedState}
+    assert 0 < len(timers) < 50
+
+
+@directed
 async def test_later_reads_do_not_extend_the_timeout_of_a_write(mesh: DirectedMesh) -> None:
     near, far = await two_replicas(mesh)
     fill_disk(far)

@@ -44,6 +44,12 @@ class _ReplicaContext(Struct, array_like=True, gc=False):
     spans: list[tuple[_WriteNumber, _WriteNumber]]
 
 
+class _WireContext(Struct, array_like=True, gc=False):
+    """Gives a context's list a named type. msgspec analyzes a ``Struct`` once, but other types for each conversion."""
+
+    entries: list[_ReplicaContext]
+
+
 def _encode_context(value: object) -> object:
     if isinstance(value, CausalContext):
         replica_ids = dict.fromkeys((*value.vector, *value.cloud))
@@ -55,7 +61,7 @@ def _encode_context(value: object) -> object:
 
 def _decode_context(_: type, value: object) -> CausalContext:
     """Build a context from its wire form. Raises ``msgspec.ValidationError`` or ``ValueError`` if that is invalid."""
-    return _context_of(msgspec.convert(value, list[_ReplicaContext]))
+    return _context_of(msgspec.convert((value,), _WireContext).entries)
 
 
 def _context_of(found: list[_ReplicaContext]) -> CausalContext:

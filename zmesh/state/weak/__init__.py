@@ -1,7 +1,7 @@
 """The weak store: shards of CRDTs that any node can write, and that converge by anti-entropy.
 
 Each shard is stored on three machines, by its *replicas*. Any other node that uses it keeps a temporary copy. A write
-changes the local copy in memory, is committed to the disk with the other writes of the next milliseconds, and only then
+changes the local copy in memory, is committed to the disk, in a burst together with other writes, and only then
 is sent to the other copies. Copies also compare digests periodically, which repairs whatever was lost. The algorithms
 are in ``state/protocol``; this package connects them to the network, the disk and the mesh's policy.
 
@@ -11,6 +11,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``committer``: group commit of all shards to the disk
 - ``expiry``: keeps the length of ttls when clocks differ or are set
 - ``quorum_queue``: limits the QUORUM operations in flight
+- ``quorum_timers``: their polls and time limits
 - ``storage_nodes``: which live nodes may store shards
 - ``shard_map``: which nodes store each shard, as this node knows it
 - ``placement_epochs``: agreement on that placement, through the Raft store

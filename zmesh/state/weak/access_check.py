@@ -131,7 +131,7 @@ class WeakAccessCheck:
 
     def may_receive(self, node_id: str, message: Message) -> bool:
         """Whether a node may get a message. Messages without data are always allowed, so that hand-overs work."""
-        return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have_copies(node_id)
+        return self.may_have_copies(node_id) or isinstance(message, Digest | PageRequest | Unobserve)
 
     def update_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
         """Find this machine's writes that other nodes would refuse now."""

@@ -148,6 +148,8 @@ class ItemTtls:
 
     def new_in(self, message: ItemMessage) -> list[ReceivedTtl]:
         """The ttls of the items that this node lacks. Merge the message, and then pass them to ``start_received``."""
+        if not message.ttls_ms:
+            return []
         return [
             ReceivedTtl(message.shard, key, item, left_ms)
             for left_ms, (key, item) in zip(message.ttls_ms, _expiring_items(message), strict=False)
