@@ -9,14 +9,13 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from types import CodeType, FrameType
+from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from zmesh import patterns
 
 # A loop is interrupted in each of its first rounds, such as at each frame of a message.
 MAX_VISITS = 3
-PACKAGE = os.path.dirname(patterns.__file__)
 
 
 class CtrlC(BaseException):
@@ -26,7 +25,8 @@ class CtrlC(BaseException):
 class _Interrupter:
     """A profile function that raises at the first point which no earlier call has reached."""
 
-    def __init__(self, error: type[BaseException]) -> None:
+    def __init__(self, error: type[BaseException], package: ModuleType) -> None:
+        self._directory = os.path.dirname(package.__file__)
         self._error = error
         self._done: set[object] = set()
         self._visits: Counter[object] = Counter()
@@ -60,7 +60,7 @@ class _Interrupter:
             # Python discards the exceptions of finalizers and of weak references' callbacks.
             if frame.f_code.co_name == "__del__" or "weakref" in frame.f_code.co_filename:
                 return False
-            is_within = is_within or frame.f_code.co_filename.startswith(PACKAGE)
+            is_within = is_within or frame.f_code.co_filename.startswith(self._directory)
             frame = frame.f_back
         return is_within
 
@@ -74,12 +74,14 @@ def _first_resume(code: CodeType) -> int:
     return 2 * code.co_code[::2].index(dis.opmap["RESUME"])
 
 
-def at_each_point(call: Callable[[], object], error: type[BaseException] = CtrlC) -> Iterator[str]:
+def at_each_point(
+    call: Callable[[], object], error: type[BaseException] = CtrlC, package: ModuleType = patterns
+) -> Iterator[str]:
     """Interrupt ``call`` again and again, each time at a new point, and yield that point's description afterwards.
 
-    Only the points during a call into ``zmesh.patterns`` count.
+    Only the points during a call into ``package`` count.
     """
-    interrupter = _Interrupter(error)
+    interrupter = _Interrupter(error, package)
     while True:
         try:
             gc.disable()  # Python would discard an exception in the finalizer of another test's garbage.

@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import zmq
 
+import zmesh.transport
 from perf.harness.servers import free_port
 from tests.node.control.mesh import Mesh, Node
+from tests.patterns.interruptions import at_each_point
 from tests.support.namespaces import Machine, MachineFactory
 from tests.support.processes import ROOT
 from tests.support.real_meshes import in_loop
@@ -77,6 +80,17 @@ def test_a_later_connection_from_the_same_address_is_not_mistaken_for_an_earlier
             AcceptedConnection(accepted.fileno(), port, (host, peer_port)).shut_down()
             with pytest.raises(BrokenPipeError):
                 accepted.send(b"shut down")
+
+
+def test_ctrl_c_never_closes_a_borrowed_descriptor() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        port = server.getsockname()[1]
+        accepted, peer = server.accept()
+        with accepted:
+            frame = SimpleNamespace(get=lambda _option: accepted.fileno())
+            for point in at_each_point(lambda: AcceptedConnection.of(frame, port), package=zmesh.transport):
+                assert accepted.getpeername() == client.getsockname(), point
+            assert AcceptedConnection.of(frame, port) == AcceptedConnection(accepted.fileno(), port, peer)
 
 
 @pytest.mark.parametrize("number", ["an eventfd's", "a directory's", "a Unix socket's", "nobody's"])
