@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.real_meshes import until
+from zmesh.base.process.timers import Timers
 from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 from zmesh.messaging.protocol.backpressure import PriorityQueue
 from zmesh.messaging.protocol.control_codec import AllowanceUpdate
@@ -41,7 +43,7 @@ class Link(SimpleNamespace):
 
 
 def room_in_a_mailbox(take_waiting: Any = lambda mailbox, above: []) -> tuple[Wait, Callable[[], None]]:
-    mailboxes = FullMailboxes()
+    mailboxes = FullMailboxes(Timers(asyncio.get_running_loop(), time.monotonic, failed=lambda name, error: None))
     link: Any = Link(full_mailboxes={}, end_record_group=list, take_waiting=take_waiting)
     mailboxes.receive_control(link, AllowanceUpdate(9, 1, 0))
     return lambda: mailboxes.enter(link, 9, 1), lambda: mailboxes.receive_control(link, AllowanceUpdate(9, 1, 1))

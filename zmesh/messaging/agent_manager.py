@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
 from random import Random
 from typing import Final
 
 from zmesh.base.model import DESCRIPTION_HASH_KEY, Overflow
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import AgentRecord
 from zmesh.errors import AgentExists, NetworkError, UnknownAgent, UsageError
 from zmesh.messaging.agent import Agent, LocalAgents, check_agent_settings
@@ -25,6 +27,8 @@ from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.control_codec import AskStall, ControlMessage, StallReport
 from zmesh.messaging.routes.addresses import AddressMatcher
 from zmesh.messaging.routes.appender import MessageAppender
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
@@ -35,7 +39,6 @@ from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import MailboxSlots, SlotServer
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.sender import MessageSender
-from zmesh.messaging.stalls import StallReports
 from zmesh.messaging.validation import check_agent_id, check_mailbox, checked_capabilities, checked_concurrency
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import InitialSync
@@ -100,7 +103,7 @@ class AgentManager:
         appender = MessageAppender(plane, registry, cyclic_sender)
         self.queues = Queues(plane, registry, self.router, cycles, appender.append, rpc, resume_window_s)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
-        self._stalls = StallReports(plane, registry, self.groups)
+        _StallReportsLoader(plane, registry, self.groups)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
@@ -304,6 +307,37 @@ class AgentManager:
         self._mailboxes.clear()
         self.slot_requester.fail(error)
         self.local.close(error)
+
+
+class _StallReportsLoader:
+    """Creates the node's ``StallReports`` when it is first needed, so that most nodes never load that code."""
+
+    def __init__(self, plane: DataPlane, registry: Registry, groups: Groups) -> None:
+        self._plane = plane
+        self._registry = registry
+        self._groups = groups
+        plane.runtime.timers.add(self._check, groups=TimerGroup.RARE)
+        plane.dispatcher.register_control(AskStall, self._receive)
+        plane.dispatcher.register_control(StallReport, self._receive)
+
+    def _may_senders_wait(self) -> bool:
+        return bool(self._plane.dispatcher.full_mailboxes.outboxes or self._groups.publisher.wait_warnings.topics)
+
+    def _check(self, _now: float) -> float:
+        if self._may_senders_wait():
+            self._load()
+        return inf
+
+    def _receive(self, outbox: Outbox, control: ControlMessage) -> None:
+        self._load()
+        self._plane.dispatcher.deliver_control(outbox, control)
+
+    def _load(self) -> None:
+        from zmesh.messaging.stalls import StallReports
+
+        self._plane.runtime.timers.remove(self._check)
+        # It registers its own timer check, and replaces the receivers of the control messages.
+        StallReports(self._plane, self._registry, self._groups, self._may_senders_wait)
 
 
 class _AgentAnnouncer:

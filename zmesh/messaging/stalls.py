@@ -6,7 +6,8 @@ its agent reads, because senders get no room until the mailbox is half empty. So
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -43,7 +44,10 @@ class _AwaitedMailbox(Struct):
 class StallReports:
     """Asks about the full mailboxes that this node's senders wait for, and answers such questions about its own."""
 
-    def __init__(self, plane: DataPlane, registry: Registry, groups: Groups) -> None:
+    def __init__(
+        self, plane: DataPlane, registry: Registry, groups: Groups, may_senders_wait: Callable[[], bool]
+    ) -> None:
+        self._may_senders_wait = may_senders_wait
         self._plane = plane
         self._nodes = registry.table.nodes
         self._groups = groups
@@ -75,7 +79,10 @@ class StallReports:
             if now > awaited.asked_at + FORGET_AFTER_S:
                 del self._awaited[agent_id]
                 self._incidents.end(STUCK, source=_own_source(agent_id))
-        return now + ASK_INTERVAL_S if waits or self._awaited else self._timers.next_idle_check(now)
+        if waits or self._awaited:
+            return now + ASK_INTERVAL_S
+        # No event says when a sender begins to wait for a mailbox that is already full.
+        return self._timers.next_idle_check(now) if self._may_senders_wait() else inf
 
     def _current_waits(self) -> Iterator[tuple[Outbox, StallTarget]]:
         plane = self._plane

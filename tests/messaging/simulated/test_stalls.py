@@ -8,6 +8,7 @@ import pytest
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import Capability, MessagePriority, Overflow
+from zmesh.messaging.stalls import StallReports
 
 PLANNER = 1
 WORKER = 2
@@ -40,6 +41,24 @@ async def read_many(agent, count=400):
 async def echo(agent):
     async for task in agent:
         await agent.send(task.from_agent, task.payload)
+
+
+@directed
+async def test_a_node_looks_for_stalls_only_while_a_mailbox_is_full(mesh, monkeypatch):
+    checks = []
+    current_waits = StallReports._current_waits
+    monkeypatch.setattr(StallReports, "_current_waits", lambda self: checks.append(self) or current_waits(self))
+    desk, lamp, planner, worker = await two_agents(mesh)
+    await asyncio.sleep(10)
+    assert not checks
+
+    sending = desk.call(send_many, planner, WORKER)
+    await mesh.until(lambda: checks, 5)
+    await asyncio.gather(sending, lamp.call(read_many, worker))
+    await asyncio.sleep(10)
+    checks.clear()
+    await asyncio.sleep(10)
+    assert not checks
 
 
 @pytest.mark.parametrize(("count", "size"), [(400, 50_000), (4000, 5000), (40, 500_000), (8, 5_000_000)])

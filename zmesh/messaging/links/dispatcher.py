@@ -89,7 +89,7 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self._turn_scheduler = mailboxes.handlers.turn_scheduler
         self.requests = requests
-        self.full_mailboxes = FullMailboxes()
+        self.full_mailboxes = FullMailboxes(runtime.timers)
         # Each callback is called as ``callback(node_id, error, below)`` when a session is lost. It should fail the
         # requests to that node whose record number is less than ``below``, or all of them if ``below`` is None.
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []

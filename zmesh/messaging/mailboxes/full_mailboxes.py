@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
+from zmesh.base.process.timers import TimerGroup, Timers
 from zmesh.errors import NetworkError
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.backpressure import FullMailbox
@@ -27,14 +28,15 @@ class FullMailboxes:
     The state is kept per peer, in the ``full_mailboxes`` of the ``Outbox`` that collects the messages to that peer.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, timers: Timers) -> None:
+        self._timers = timers
         # These outboxes have had a full mailbox since the last call of ``awaited``.
-        self._outboxes: dict[Outbox, None] = {}
+        self.outboxes: dict[Outbox, None] = {}
 
     def awaited(self) -> Iterator[tuple[Outbox, int]]:
         """Yield the outbox and the agent of each full mailbox that a sender waits for."""
-        self._outboxes = {outbox: None for outbox in self._outboxes if outbox.full_mailboxes}
-        for outbox in self._outboxes:
+        self.outboxes = {outbox: None for outbox in self.outboxes if outbox.full_mailboxes}
+        for outbox in self.outboxes:
             for agent_id, full_mailbox in outbox.full_mailboxes.items():
                 # A sender that the mailbox has let pass may wait for the credit that the unread messages hold.
                 waiters = chain(full_mailbox.waiters, outbox.waiters)
@@ -53,7 +55,8 @@ class FullMailboxes:
             if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
                 return
             full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
-            self._outboxes[outbox] = None
+            self.outboxes[outbox] = None
+            self._timers.wake(TimerGroup.RARE)  # This starts the search for stalls.
             # Close the run of messages that share a header, so that those sent under the allowance start a new one.
             outbox.end_record_group()
         if control.priority > full_mailbox.level:

@@ -63,7 +63,7 @@ class WaitWarnings:
         self._runtime = runtime
         self._unicast = unicast
         # A sender has waited on these topics since the last sample.
-        self._topics: dict[WaitingTopic, None] = {}
+        self.topics: dict[WaitingTopic, None] = {}
         self._sample_at = 0.0
         self._waits: BoundedTable[str, _Waits] = BoundedTable(MAX_ENTRIES)
         # Each key is a node id and the description of a subscriber.
@@ -71,23 +71,23 @@ class WaitWarnings:
 
     def watch(self, topic: WaitingTopic) -> None:
         """Call this when a sender begins to wait for room."""
-        if not self._topics:
+        if not self.topics:
             self._sample_at = self._runtime.clock() + SAMPLE_INTERVAL_S
-            self._runtime.timers.wake(TimerGroup.TOPICS)
-        self._topics[topic] = None
+            self._runtime.timers.wake(TimerGroup.TOPICS | TimerGroup.RARE)  # ``StallReports`` is in the second group.
+        self.topics[topic] = None
 
     def tick(self, now: float) -> float:
         """Take a sample if one is due. Returns when to call this again."""
-        if self._topics and now >= self._sample_at:
+        if self.topics and now >= self._sample_at:
             self._sample_at = now + SAMPLE_INTERVAL_S
-            self._topics = {topic: None for topic in self._topics if topic.waiting_senders}
+            self.topics = {topic: None for topic in self.topics if topic.waiting_senders}
             for node_id, group in dict(self.waits(by_choice=False)).items():
                 self._count_wait(node_id, group, now)
-        return self._sample_at if self._topics else inf
+        return self._sample_at if self.topics else inf
 
     def waits(self, *, by_choice: bool) -> list[tuple[str, str | None]]:
         """Return the node and the group of each wait, either for subscribers with ``Overflow.BLOCK`` or for others."""
-        topics = [topic for topic in self._topics if topic.waiting_senders]
+        topics = [topic for topic in self.topics if topic.waiting_senders]
         return [(node, topic.origin.group) for topic in topics for node in topic.limiting_nodes(by_choice=by_choice)]
 
     def _count_wait(self, node_id: str, group: str | None, now: float) -> None:
