@@ -21,6 +21,7 @@ class TimedHandler:
         loop = SimpleNamespace(call_later=self.call_later)
         waits = SimpleNamespace(record_stall=lambda now, late_s: None)
         scheduler = TurnScheduler(loop, lambda: self.now, self.statistics, waits)
+        scheduler.local = SimpleNamespace(next_record=1, charge_wait=lambda below, wait_s: None)
         self.turns = Turns(scheduler, PriorityQueue(), on_turn=lambda: None)
 
     def call_later(self, delay_s, callback):

@@ -244,6 +244,36 @@ async def test_local_message_expires_behind_a_handler_that_blocks(mesh, to_agent
     assert list(commands.ages_s) == [1]
 
 
+@pytest.mark.parametrize("block_s", [0.1, 10])
+@directed
+async def test_local_message_expires_during_a_call_that_blocks_before_its_delivery(mesh, block_s):
+    commands = await Commands(mesh).start()
+    robot = commands.robot
+    sender = await robot.agent(4)
+    may_block = asyncio.Event()
+
+    async def send(ttl_s):
+        commands.sent_at.append(mesh.now)
+        await sender.send(ROBOT, b"%8d" % (len(commands.sent_at) - 1), ttl_ms=round(1000 * ttl_s))
+
+    async def block(message):
+        await may_block.wait()
+        commands.process.block(block_s)
+        await send(0.8 * block_s)
+
+    async def send_before_the_call():
+        await sender.send(3, b"block")
+        await asyncio.sleep(1)
+        may_block.set()
+        await send(0.9 * block_s)
+        await send(1.1 * block_s)
+
+    await robot.agent(3, handler=block)
+    await robot.call(send_before_the_call)
+    await asyncio.sleep(block_s + 1)
+    assert list(commands.ages_s) == [1, 2]
+
+
 @directed
 async def test_clock_that_is_set_back_during_a_stall_costs_at_most_that_stall(mesh):
     commands = await Commands(mesh).start()

@@ -22,6 +22,11 @@ def test_busy_receivers_keep_the_promises_of_ttl_priority_and_overflow(first: in
         assert_holds(MailboxesSubject, seed)
 
 
+@pytest.mark.parametrize("seed", [1316, 5731], ids=["a clock is set back by 31 ms", "a call delays a local message"])
+def test_seeds_that_have_failed_pass(seed: int) -> None:
+    assert_holds(MailboxesSubject, seed)
+
+
 def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
     plans = [draw_plan(World(seed).random("plan")) for seed in range(1000)]
     flows = [flow for plan in plans for flow in plan.flows]

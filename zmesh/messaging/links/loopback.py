@@ -77,6 +77,7 @@ class LocalOutbox(Outbox):
         self._accounts: dict[int, _Account] = {}  # Only the agents that hold credit have an account.
         self._waiting_for: Counter[int | None] = Counter()  # Counts the waiting senders for each receiving agent.
         self._receipts = AckWaiters(runtime.loop)
+        dispatcher.mailboxes.handlers.turn_scheduler.local = self
         runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
     # -- delivery ------------------------------------------------------------------------------------------------------
@@ -110,9 +111,9 @@ class LocalOutbox(Outbox):
         self._runtime.statistics.messages_sent += self._first_undelivered - number
         began_at = self._runtime.clock()
         for record_group, first in _urgent_first(record_groups, number):
-            if record_group.ttl_ms and len(record_groups) > 1 and record_group.kind in MAILBOX_KINDS:
-                # The handlers of earlier groups may have blocked. A negative TTL has expired, but 0 means no limit.
-                record_group.ttl_ms = record_group.ttl_ms - int((self._runtime.clock() - began_at) * 1000) or -1
+            if record_group.ttl_ms and len(record_groups) > 1:
+                # The handlers of earlier groups may have blocked.
+                _reduce_ttl(record_group, self._runtime.clock() - began_at)
             # Each message is charged the average size of its group's messages.
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
@@ -131,6 +132,18 @@ class LocalOutbox(Outbox):
         self._receipts.acknowledge(self._first_undelivered)
         if self._waiting_for:
             self._wake_senders_to_light_agents()
+
+    def charge_wait(self, below: int, wait_s: float) -> None:
+        """Reduce the TTLs of the pending messages with numbers under ``below``, because a handler has delayed them.
+
+        Requests are left to their requesters' timers.
+        """
+        self.end_record_group()  # Later messages must not share a reduced TTL.
+        end = self._first_undelivered
+        for record_group in self.record_groups:
+            end += len(record_group.payloads)
+            if end <= below and record_group.kind is Kind.MESSAGE:
+                _reduce_ttl(record_group, wait_s)
 
     @property
     def unacknowledged(self) -> int:
@@ -325,6 +338,12 @@ class LocalOutbox(Outbox):
             )
         self._receipts.fail(error)
         self._dispatcher.end_session(self, error)
+
+
+def _reduce_ttl(record_group: RecordGroup, wait_s: float) -> None:
+    if record_group.ttl_ms and record_group.kind in MAILBOX_KINDS:
+        # A negative TTL has expired, but 0 means no limit.
+        record_group.ttl_ms = record_group.ttl_ms - int(wait_s * 1000) or -1
 
 
 def _urgent_first(record_groups: list[RecordGroup], number: int) -> list[tuple[RecordGroup, int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Container, Mapping
 from math import inf
 from typing import Final
@@ -11,6 +12,7 @@ from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import Frame, ReceivedFrame
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.socket_waits import JITTER_S
 from zmesh.security.protocol.chains import show_span
 
 # A problem is reported if a peer's clock differs from the local clock by more than this. The limit is generous,
@@ -19,8 +21,9 @@ MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer whose clock differs is made to send a frame at this interval, so that a corrected clock is noticed even on an
 # idle link.
 PROBE_S: Final = 5.0
-# Peers are told if this machine's clock is set by this much. NTP slews smaller errors instead.
-MIN_STEP_S: Final = 0.05
+# Peers are told if this machine's clock is set by this much. They take a smaller step for jitter, which is never
+# charged. On Windows, the clocks tick only every 16 ms, and their difference varies accordingly.
+MIN_STEP_S: Final = max(JITTER_S / 2, 3 * time.get_clock_info("monotonic").resolution)
 
 
 class OwnClock:

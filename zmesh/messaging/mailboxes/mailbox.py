@@ -386,6 +386,7 @@ class Mailbox:
 
         turns = self.turns
         turns.check_at = self.clock() + CHECK_INTERVAL_S
+        turns.sent_below = self._handlers.turn_scheduler.local.next_record
         rest_must_wait = False
         while not rest_must_wait:
             call = RunningHandler(batch.reply_to)

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from math import inf
 from typing import Any, Final
 
 from zmesh.base.bounded import BoundedTable
@@ -59,6 +60,7 @@ class BacklogReader:
         # The senders of these messages want to be told when they have been handled.
         self._watched = losses.watched
         self._scheduler = scheduler
+        self._clock = scheduler.clock
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
         self._last_waiter: asyncio.Task[Any] | None = None
@@ -112,8 +114,9 @@ class BacklogReader:
 
         Each message that leaves the backlog is released, which returns its flow control credit to the sender.
         """
-        now = self._scheduler.record_progress()
-        if batch.deadline is not None and now > batch.deadline:
+        if self._scheduler.notice_due_at < inf:
+            self._scheduler.record_progress()
+        if batch.deadline is not None and self._clock() > batch.deadline:
             expired_count = self._reporter.drop_expired(batch)
             self._backlog.release(batch, expired_count)
         # ``batch.messages`` is an iterator, so this loop continues where the last call has stopped.
@@ -122,7 +125,7 @@ class BacklogReader:
             self._backlog.release(batch, 1)
             needs_answer = batch.reply_to is not None
             if needs_answer:
-                is_accepted = self._reporter.prepare_or_reject(batch, message, now)
+                is_accepted = self._reporter.prepare_or_reject(batch, message, self._clock())
                 if not is_accepted:
                     continue
 

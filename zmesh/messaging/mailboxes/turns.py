@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from zmesh.base.statistics import Counters
 from zmesh.messaging.mailboxes.batches import Batch
@@ -41,6 +41,14 @@ ROUND_BATCHES: Final = 32
 SIMULATED_TICK_S: Final = 1e-6
 
 
+class LocalMessages(Protocol):
+    """The part of ``LocalOutbox`` (``links/loopback.py``) that ``Turns`` uses."""
+
+    next_record: int
+
+    def charge_wait(self, below: int, wait_s: float) -> None: ...
+
+
 class TurnScheduler:
     """Gives the held mailboxes of a node their turns, one at a time, and lets the event loop read in between."""
 
@@ -60,6 +68,8 @@ class TurnScheduler:
         # is only busy. ``BusyNotices`` sets the function, and the time is infinite until a published frame arrives.
         self.notice_due_at = inf
         self.send_notice: Callable[[float], None]
+        # The node's ``LocalOutbox`` sets this.
+        self.local: LocalMessages
         self._turn_count = 0
         self._arrivals = 0
         self._quiet_ticks_left = 0
@@ -119,6 +129,8 @@ class Turns:
         self._queue = queue
         self._on_turn = on_turn
         self.check_at = 0.0
+        # This is set with ``check_at``. A slow call has delayed the undelivered local messages below this number.
+        self.sent_below = 0
         self.is_held = False
         self.is_blocking = False
         # After this many further calls, the last slow one is forgotten. It is never 0 while the mailbox is held.
@@ -136,8 +148,11 @@ class Turns:
         now = self._scheduler.record_progress()
         elapsed_s = now - self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
+        sent_below = self.sent_below
+        self.sent_below = self._scheduler.local.next_record
         if elapsed_s < 2 * CHECK_INTERVAL_S:
             return False
+        self._scheduler.local.charge_wait(sent_below, elapsed_s)
         if elapsed_s >= BLOCKING_S:
             self.is_blocking = self._has_blocked
             self._has_blocked = True
@@ -164,6 +179,7 @@ class Turns:
     def run_step(self, send: Callable[[None], Any], value: None) -> Any:
         """Resume a suspended handler with its coroutine's ``send``, and time that step."""
         self.check_at = self._clock() + CHECK_INTERVAL_S
+        self.sent_below = self._scheduler.local.next_record
         self._is_in_later_step = True
         try:
             return send(value)
