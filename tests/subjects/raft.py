@@ -315,14 +315,18 @@ class RaftProcess(Process):
         rng = self._rng
         idle_s = self.bursts.idle_s() if self.bursts is not None else 0.0
         if idle_s:
-            # Leases are still renewed, which needs reads that are not urgent.
-            if self.machine.role is Role.LEADER and rng.random() < 0.5:
-                self._read(is_urgent=False)
+            if rng.random() < 0.5:
+                self.renew()
             self.host.after(min(idle_s + 0.001, rng.expovariate(1.0)), self._act)
             return
         if self.are_users_active and self.machine.role is Role.LEADER:
             self._write() if rng.random() < 0.6 else self._read()
         self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
+
+    def renew(self) -> None:
+        """If this node leads, read as the renewal of a lease does, which continues during a rest."""
+        if self.machine.role is Role.LEADER:
+            self._read(is_urgent=False)
 
     def _ask(self) -> str:
         self._count += 1
@@ -642,6 +646,31 @@ def _spread_rumour(world: World, fault: Fault) -> Callable[[], None]:
     return lambda: world.network.lift(*rules)
 
 
+def _depose(world: World, fault: Fault) -> Callable[[], None] | None:
+    """Spread that rumour about a leader during its pause. Then renew a lease at its successor, and at itself."""
+    leader = _pausing_leader(world)
+    if not leader:
+        return None
+    world.after(fault.amount, _renew_at, world, rest_of(world, (leader,)))
+    world.after(1.5 * fault.amount, _renew_at, world, (leader,))
+    return _spread_rumour(world, replace(fault, hosts=(leader,)))
+
+
+def _renew_at(world: World, names: Iterable[str]) -> None:
+    for name in names:
+        process = _process(world, name)
+        if process is not None:
+            process.host.call(lambda _, process=process: process.renew())
+
+
+def _pausing_leader(world: World) -> str:
+    for name in world.hosts:
+        process = _process(world, name)
+        if process is not None and process.is_pausing:
+            return name
+    return ""
+
+
 class RaftSubject(Subject):
     """Some nodes that found a group, and some that may come to it."""
 
@@ -734,11 +763,17 @@ class RaftSubject(Subject):
 
 
 class RestingRaftSubject(RaftSubject):
-    """The same faults, far apart. ``faults_at_rest`` counts those that begin during a leader's pause."""
+    """Faults are far apart, and often depose the leader. ``faults_at_rest`` counts those that begin during a pause."""
 
     settings: ClassVar[Settings] = replace(
-        RaftSubject.settings, subject="raft-rests", fault_s=180.0, faults_per_minute=4.0, max_loss=0.02
+        RaftSubject.settings,
+        subject="raft-rests",
+        fault_s=180.0,
+        faults_per_minute=4.0,
+        max_loss=0.02,
+        draws=(*RaftSubject.settings.draws, *8 * [Draw("depose", 1, (0.5, 3.0), (0.1, 0.4))]),
     )
+    kinds: ClassVar[Mapping[str, Begin]] = {**RaftSubject.kinds, "depose": _depose}
     faults_at_rest = 0
 
     def build(self) -> None:
@@ -746,8 +781,7 @@ class RestingRaftSubject(RaftSubject):
         super().build()
 
     def endures(self, fault: Fault) -> bool:
-        processes = [_process(self.world, name) for name in self.world.hosts]
-        if any(process is not None and process.is_pausing for process in processes):
+        if _pausing_leader(self.world):
             self.faults_at_rest += 1
         return True
 
