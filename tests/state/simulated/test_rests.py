@@ -54,21 +54,37 @@ async def test_a_group_rests_only_while_no_member_is_a_released_node(mesh, recei
         assert bool(received["Rest"]) == (revision == 11)
 
 
+def block(node) -> None:
+    """Silence a node's store while its membership continues, as a blocked event loop does."""
+    state = node_of(node.network).state_host
+    state.strong.replica.stop()
+    state.channel.leave()
+
+
 @pytest.mark.parametrize("earlier_writes", range(3))
 @directed
-async def test_a_write_finds_the_successor_of_a_resting_leader_whose_event_loop_is_blocked(
-    mesh, earlier_writes
-) -> None:
-    leader, writer, _ = await three_voters(mesh)
+async def test_a_node_without_a_replica_finds_the_successor_of_a_blocked_leader(mesh, earlier_writes) -> None:
+    leader, *_ = await three_voters(mesh)
+    writer = await mesh.node("writer", voter=False)
     key = writer.network.state.strong("key", timeout_s=30)
     for _ in range(1 + earlier_writes):  # Each request begins its round robin at another member.
         await writer.call(key.put, b"")
     await asyncio.sleep(6.5)
-
-    # The simulator cannot block one event loop, so silence the store while membership continues.
-    state = node_of(leader.network).state_host
-    state.strong.replica.stop()
-    state.channel.leave()
+    block(leader)
     began = mesh.now
     await writer.call(key.put, b"x")
     assert mesh.now - began < 2.3
+
+
+@directed
+async def test_a_voter_redirects_its_write_as_soon_as_a_blocked_leader_is_replaced(mesh) -> None:
+    leader, writer, _ = await three_voters(mesh)
+    key = writer.network.state.strong("key", timeout_s=30)
+    await writer.call(key.put, b"")
+    await asyncio.sleep(6.5)
+    block(leader)
+    replica = node_of(writer.network).state_host.strong.replica
+    await mesh.until(lambda: replica.status().leader != leader.name, 2.1, "the election begins")
+    began = mesh.now
+    await writer.call(key.put, b"x")
+    assert mesh.now - began < 0.6
