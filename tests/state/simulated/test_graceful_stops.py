@@ -390,8 +390,8 @@ async def return_with_slow_exit(trial, program):
 def test_shards_do_not_leave_with_a_visitor_that_outlasts_all_voters():
     async def scenario(trial):
         *voters, visitor = await trial.start(a=[True], b=[True], c=[True], visitor=[False])
-        # A voter can wait for the store in vain, since no other stays.
-        trial.longest_stop_s = 4.0
+        # No voter stays, so one can wait for the store in vain twice: for its shards, and for its vote.
+        trial.longest_stop_s = 6.5
         await asyncio.gather(*map(trial.stop, voters))
         await trial.stop(visitor)
         await asyncio.sleep(0.1)
