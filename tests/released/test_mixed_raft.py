@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.state.protocol.raft.messages import Rest
 from zmesh.state.strong.replica import RaftReplica
 
@@ -45,8 +45,9 @@ async def test_a_group_with_a_released_voter_does_not_rest(tmp_path: Path, monke
         await mesh.node("second", voter=True)
         old = start([sys.executable, "-Pc", PROGRAM, str(tmp_path / "old"), first.invite()], source)
         try:
-            while len((await first.state.strong_status()).voters) < 3:  # noqa: ASYNC110  # No event marks the change.
-                await asyncio.sleep(0.1)
+            replica = node_of(first).state_host.strong.replica
+            await until(lambda: "old" in replica.status().configuration.voters, "the released node votes")
+            await until(lambda: not replica.status().configuration.is_joint, "the voters have changed")
             for leader in ("first", "old"):
                 if (await first.state.strong_status()).leader != leader:
                     await first.state.strong_transfer(leader, timeout_s=PATIENCE_S)

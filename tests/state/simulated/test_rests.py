@@ -76,15 +76,18 @@ async def test_a_node_without_a_replica_finds_the_successor_of_a_blocked_leader(
     assert mesh.now - began < 2.3
 
 
+@pytest.mark.parametrize("write_after_s", [0.0, 0.4, 0.7])
 @directed
-async def test_a_voter_redirects_its_write_as_soon_as_a_blocked_leader_is_replaced(mesh) -> None:
+async def test_a_voter_redirects_its_write_as_soon_as_a_blocked_leader_is_replaced(mesh, write_after_s) -> None:
     leader, writer, _ = await three_voters(mesh)
     key = writer.network.state.strong("key", timeout_s=30)
     await writer.call(key.put, b"")
     await asyncio.sleep(6.5)
     block(leader)
     replica = node_of(writer.network).state_host.strong.replica
+    await asyncio.sleep(write_after_s)
+    write = writer.call(key.put, b"x")
     await mesh.until(lambda: replica.status().leader != leader.name, 2.1, "the election begins")
     began = mesh.now
-    await writer.call(key.put, b"x")
-    assert mesh.now - began < 0.6
+    await write
+    assert mesh.now - began < 0.4

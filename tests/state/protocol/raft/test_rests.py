@@ -170,10 +170,19 @@ def test_a_renewal_is_confirmed_without_ending_the_rest() -> None:
     assert heartbeats(group, 1.0) == [(pytest.approx(rested_at + 1.0), Rest)]
 
 
-def test_the_lost_questions_of_a_renewal_are_repeated_at_the_usual_interval() -> None:
+def test_frequent_renewals_replace_the_heartbeats_of_a_rest_too() -> None:
     group = resting_group()
+    for _ in range(60):
+        renew(group)
+        group.run()
+        assert heartbeats(group, 0.05) == []
+
+
+def test_the_lost_questions_of_a_renewal_are_repeated_at_the_usual_interval() -> None:
+    group = resting_group("abcde")
     group.pass_time(0.05)
     ready = renew(group)
+    group.run(lambda to, sender, _: "b" in (to, sender))
     group.time_out("a")
     group.waiting.clear()
     group.pass_time(HEARTBEAT_S)
@@ -221,6 +230,23 @@ def test_a_silent_leader_at_rest_is_replaced_and_steps_down_within_two_seconds(n
     group.pass_time(2.001)
     assert len(group.leaders) == 1
     assert group.leaders != ["a"]
+
+
+def test_a_leader_that_is_woken_without_a_majority_steps_down_as_soon_as_ever() -> None:
+    group = resting_group()
+    group.cut["a"] = None
+    group.write("a", "x")
+    group.pass_time(1.0 + HEARTBEAT_S + 0.001)
+    assert group.leaders == []
+
+
+@pytest.mark.parametrize("start", range(10))
+def test_recent_delays_stretch_the_timeout_after_a_pause(start: int) -> None:
+    group = resting_group(start=start)
+    follower = group.rafts["b"]
+    follower.state.timeout_scale.record_delay(group.now, 2.0)
+    group.tell("b", "a", Rest(GROUP_ID, follower.state.term, 1, 0, 0, 0, ()))
+    assert follower.next_deadline() >= group.now + 0.8 + 5.0
 
 
 def test_a_rest_adds_little_to_the_mean_time_until_an_election() -> None:
