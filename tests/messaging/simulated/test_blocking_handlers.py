@@ -390,13 +390,13 @@ async def test_a_publisher_keeps_waiting_for_its_only_subscriber_while_that_work
     assert len(robot.calls) > 30
 
 
-@pytest.mark.parametrize("style", ["plain", "awaits once", "loop"])
+@pytest.mark.parametrize(("style", "call_s"), [("plain", 0.0009), ("awaits once", 0.0009), ("loop", 0.003)])
 @directed
-async def test_a_publisher_keeps_waiting_during_a_long_run_of_calls_that_are_too_short_to_take_turns(mesh, style):
-    robot = await blocking_robot(mesh, 0.0009).start(agents=())
+async def test_a_publisher_keeps_waiting_during_a_long_run_of_calls_that_take_no_turns(mesh, style, call_s):
+    robot = await blocking_robot(mesh, call_s).start(agents=())
 
     async def await_once(message):
-        if not robot.calls:
+        if len(robot.calls) == 1:
             await asyncio.sleep(0)
         robot.work(message)
 
@@ -410,8 +410,10 @@ async def test_a_publisher_keeps_waiting_during_a_long_run_of_calls_that_are_too
     if style == "loop":
         robot.node.call(read)
     await asyncio.sleep(2.0)
-    await robot.send(*["move"] * 20_000, kind="group")
-    await robot.until_called(20_000)
+    # After a recent frame, the acknowledgement of the next waits for a timer, which the calls delay.
+    robot.send("move", kind="group")
+    await robot.send(*["move"] * 20_000, kind="group", after_s=0.005)
+    await robot.until_called(20_001)
     assert robot.desk.network.statistics().lost_lagging_subscriber == 0
     await robot.node.call(agent.close)
 

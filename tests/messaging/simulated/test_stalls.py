@@ -8,7 +8,7 @@ import pytest
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import Capability, MessagePriority, Overflow
-from zmesh.messaging.stalls import StallReports
+from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 
 PLANNER = 1
 WORKER = 2
@@ -46,8 +46,8 @@ async def echo(agent):
 @directed
 async def test_a_node_looks_for_stalls_only_while_a_mailbox_is_full(mesh, monkeypatch):
     checks = []
-    current_waits = StallReports._current_waits
-    monkeypatch.setattr(StallReports, "_current_waits", lambda self: checks.append(self) or current_waits(self))
+    awaited = FullMailboxes.awaited
+    monkeypatch.setattr(FullMailboxes, "awaited", lambda self: checks.append(self) or awaited(self))
     desk, lamp, planner, worker = await two_agents(mesh)
     await asyncio.sleep(10)
     assert not checks

@@ -41,7 +41,7 @@ ROUND_BATCHES: Final = 32
 SIMULATED_TICK_S: Final = 1e-6
 
 
-class LocalMessages(Protocol):
+class UndeliveredMessages(Protocol):
     """The part of ``LocalOutbox`` (``links/loopback.py``) that ``Turns`` uses."""
 
     next_record: int
@@ -69,7 +69,7 @@ class TurnScheduler:
         self.notice_due_at = inf
         self.send_notice: Callable[[float], None]
         # The node's ``LocalOutbox`` sets this.
-        self.local: LocalMessages
+        self.local: UndeliveredMessages
         self._turn_count = 0
         self._arrivals = 0
         self._quiet_ticks_left = 0
