@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
 from tests.registry.protocol.membership.test_monitoring import Machines, nodes
@@ -9,6 +11,7 @@ from zmesh.base.config import MembershipSettings, Timings
 from zmesh.base.config.timings import PRESETS, membership_settings
 from zmesh.base.records import AccusationReason, MemberEventKind
 from zmesh.registry.protocol.messages import Heartbeat, Refutation, SuspectQuery
+from zmesh.registry.protocol.view import NodeKind
 from zmesh.testing.conditions import EVERYONE, Rule
 
 LAST_WITHOUT_ALTERNATION = 10
@@ -54,6 +57,12 @@ def test_only_ring_neighbour_and_nodes_of_one_machine_get_every_heartbeat(machin
     assert set().union(*pauses_at_rest(Machines(nodes(machines, each))).values()) == {0}
 
 
+def test_clients_on_other_machines_skip_only_one_heartbeat_at_a_time() -> None:
+    clients = {f"m{number}/client": (f"m{number}", NodeKind.CLIENT) for number in range(1, 7)}
+    pauses = pauses_at_rest(Machines(nodes(1, 1) | clients))
+    assert [pauses["m0/server0", client] for client in clients] == [{1}] * 6
+
+
 def test_heartbeats_do_not_alternate_if_the_timeout_leaves_no_time_for_extra_polls() -> None:
     mesh = Machines(nodes(3, 1), settings=membership_settings(Timings(suspect_after_s=0.99)))
     assert list(pauses_at_rest(mesh).values()) == [{0}] * 6
@@ -84,9 +93,9 @@ def test_lost_heartbeat_restores_the_full_rate_and_alarms_nobody_else() -> None:
     assert pauses[-1] == 1
 
 
-def test_silent_neighbour_gets_three_extra_polls_and_is_suspected_a_pause_later() -> None:
+@pytest.mark.parametrize(("sender", "receiver"), list(permutations(nodes(3, 1), 2)))
+def test_silent_neighbour_gets_three_extra_polls_and_is_suspected_a_pause_later(sender: str, receiver: str) -> None:
     mesh = Machines(nodes(3, 1))
-    sender, receiver, _ = mesh.names
     run_until_pause(mesh, sender, receiver)
     mesh.world.network.apply(Rule((sender,), (receiver,), cut=True))
     began = mesh.world.now
@@ -110,15 +119,19 @@ def test_nodes_outside_the_ring_are_checked_only_once_a_neighbour_is_overdue() -
         assert len({to for source, to, _ in mesh.sent if source == receiver}) == receivers
 
 
-@pytest.mark.parametrize(("silent_s", "vouches"), [(0.5, True), (0.6, False)])
-def test_observer_vouches_for_a_neighbour_until_its_next_heartbeat_is_late(silent_s: float, vouches: bool) -> None:
+@pytest.mark.parametrize(
+    ("pause", "silent_s", "vouches"), [(1, 0.5, True), (1, 0.6, False), (0, 0.3, True), (0, 0.35, False)]
+)
+def test_observer_vouches_until_the_next_heartbeat_is_late(pause: int, silent_s: float, vouches: bool) -> None:
     mesh = Machines(nodes(3, 1))
     sender, receiver, leader = mesh.names
     run_until_pause(mesh, sender, receiver)
     mesh.world.network.apply(Rule((sender,), (receiver,), cut=True))
-    mesh.world.run_for(silent_s)
     accused = mesh.node(sender).machine.own
     observer = mesh.node(receiver)
+    last = Heartbeat(accused.incarnation, number=10_000, digest=observer.machine.view.digest, pause=pause)
+    observer.receive(observer.host.now, sender, last)
+    mesh.world.run_for(silent_s)
     query = SuspectQuery(sender, accused.incarnation, accused.life, AccusationReason.SILENT)
     observer.receive(observer.host.now, leader, query)
     assert any(isinstance(message, Refutation) for _, _, message in mesh.sent) == vouches
