@@ -89,6 +89,7 @@ class Mailbox:
 
     # Without slots, CPython 3.11 is slow to access an object with so many attributes: up to 5 % of a delivery.
     __slots__ = (
+        "__dict__",  # Tests replace methods.
         "__weakref__",
         "_always_awaitable",
         "_answers",
