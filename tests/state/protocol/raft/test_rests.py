@@ -1,4 +1,4 @@
-"""A quiet group beats once per second, wakes for work or a sign of failure, and replaces a leader as soon as ever."""
+"""A quiet group beats once per second, wakes for work or a sign of failure, and replaces a silent leader in time."""
 
 from __future__ import annotations
 
@@ -232,7 +232,7 @@ def test_a_silent_leader_at_rest_is_replaced_and_steps_down_within_two_seconds(n
     assert group.leaders != ["a"]
 
 
-def test_a_leader_that_is_woken_without_a_majority_steps_down_as_soon_as_ever() -> None:
+def test_a_leader_that_is_woken_without_a_majority_steps_down_after_the_usual_timeout() -> None:
     group = resting_group()
     group.cut["a"] = None
     group.write("a", "x")

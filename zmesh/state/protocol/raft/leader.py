@@ -239,7 +239,7 @@ class Leader:
     began, so only answers with round 8 or later confirm the read.
 
     A quiet group *rests*: its heartbeats are ``Rest`` messages, each in a new round. Once every peer has answered one,
-    the leader *pauses*, which postpones the next heartbeat. So a lost message is repeated as soon as ever. A rest only
+    the leader *pauses*, which postpones the next heartbeat. An unanswered ``Rest`` wakes the group instead. A rest only
     changes when heartbeats are sent and expected, and no commit, read or vote relies on those times for its safety.
     """
 
