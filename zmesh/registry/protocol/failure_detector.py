@@ -403,7 +403,7 @@ class FailureDetector:
         # These are the receivers of this node's heartbeats, by their ``Watch``.
         self.fast_contacts: tuple[Contact, ...] = ()
         self.fast_and_slow_contacts: tuple[Contact, ...] = ()
-        # In a wide view, these neighbours are in neither list, because they take turns at getting the heartbeats.
+        # These neighbours are in neither list, because they take turns at getting the heartbeats.
         self.fast_rotation: list[Neighbour] = []
         self.slow_rotation: list[Neighbour] = []
         # This is true while a neighbour's membership record is missing. Its arrival calls for ``assign_watches``.
