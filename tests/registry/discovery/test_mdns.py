@@ -160,7 +160,6 @@ def _is_goodbye(packet: DNSOutgoing) -> bool:
 def test_stop_sends_three_goodbyes_within_10_ms(monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str | float] = []
     send = Zeroconf.async_send
-    sleep = asyncio.sleep
 
     def noting_send(self: Zeroconf, packet: DNSOutgoing, *arguments: Any, **options: Any) -> None:
         if _is_goodbye(packet):
@@ -169,21 +168,25 @@ def test_stop_sends_three_goodbyes_within_10_ms(monkeypatch: pytest.MonkeyPatch)
 
     async def main() -> None:
         stopping = asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        call_later = loop.call_later
 
-        async def noting_sleep(seconds: float) -> None:
-            if seconds and asyncio.current_task() is stopping:
-                steps.append(seconds)
-            await sleep(seconds)
+        def noting_timer(delay_s: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+            if asyncio.current_task() is stopping:
+                steps.append(delay_s)
+            return call_later(delay_s, *arguments, **options)
 
         async with Node("first") as first:
             async with Node("second"):
                 found = await first.next_found()
                 monkeypatch.setattr(Zeroconf, "async_send", noting_send)
-                monkeypatch.setattr(asyncio, "sleep", noting_sleep)
-            assert steps == ["goodbye", 0.005, "goodbye", 0.005, "goodbye"]
+                monkeypatch.setattr(loop, "call_later", noting_timer)
+            # Zeroconf then sets a timeout of its own, which it does not wait for.
+            assert steps[:5] == ["goodbye", 0.005, "goodbye", 0.005, "goodbye"]
+            assert steps.count("goodbye") == 3
             assert await asyncio.wait_for(first.gone.get(), PATIENCE_S) == found
 
-    _run(main())
+    _run(main(), asyncio.SelectorEventLoop)
 
 
 @pytest.mark.parametrize("port", [7654, 7700], ids=["same port", "other port"])
