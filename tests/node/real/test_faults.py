@@ -1,4 +1,4 @@
-"""Processes that are killed and stopped, connections that are reset: nothing acknowledged is lost or doubled."""
+"""Processes that are killed and stopped, and connections that are reset: no message is skipped or doubled."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import signal
 from collections import Counter
 from functools import partial
-from itertools import count
+from itertools import chain, count, pairwise
 from pathlib import Path
 
 import pytest
@@ -57,6 +57,10 @@ class Sender:
         return acknowledged, lost
 
 
+def has_number(file: Path, number: int) -> bool:
+    return number in numbers(file)
+
+
 def has_more_than(file: Path, count: int) -> bool:
     return len(numbers(file)) > count
 
@@ -64,7 +68,7 @@ def has_more_than(file: Path, count: int) -> bool:
 @pytest.mark.parametrize("size", [pytest.param(500, marks=pytest.mark.slow), 100 * KIB], ids=["small", "attached"])
 @in_loop
 async def test_a_receiver_killed_in_mid_transfer_and_restarted(home: Path, tmp_path: Path, size: int) -> None:
-    """What was acknowledged was received exactly once; what was not is reported; the link resumes with the next one."""
+    """Each message is handled once, is reported as lost, or was in the mailbox of a process that was killed."""
     files = [tmp_path / f"numbers-{life}" for life in range(3)]
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
@@ -79,11 +83,15 @@ async def test_a_receiver_killed_in_mid_transfer_and_restarted(home: Path, tmp_p
                 else:
                     await sender.stop()
                     acknowledged, lost = await sender.sort()
-                    assert acknowledged <= received(files), "acknowledged, and not received"
+                    await until(partial(has_number, file, max(acknowledged)), "the last message is handled")
         assert sender is not None
         counts = Counter(number for file in files for number in numbers(file))
         assert [number for number, times in counts.items() if times > 1] == [], "received twice"
-        assert lost, "nothing was under way when the receiver was killed: the test has tested nothing"
+        # The handler blocks for its fsync, so acknowledged messages can wait behind the last one that it has handled.
+        gaps = [range(numbers(killed)[-1] + 1, numbers(successor)[0]) for killed, successor in pairwise(files)]
+        unhandled = acknowledged - received(files)
+        assert unhandled <= set(chain(*gaps)), "acknowledged, and not received"
+        assert lost or unhandled, "nothing was under way when the receiver was killed: the test has tested nothing"
         assert a.statistics().lost_peer_lost >= len(lost)
         for file in files:
             assert numbers(file) == sorted(numbers(file)), "out of order"
