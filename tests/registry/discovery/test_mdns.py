@@ -307,6 +307,16 @@ def test_hosts_without_numeric_addresses_are_reported() -> None:
     _run(main())
 
 
+def test_a_start_with_both_loopback_addresses_logs_no_warning(caplog) -> None:
+    async def main() -> None:
+        async with Node("first", hosts=("127.0.0.1", "::1")) as first, Node("second") as second:
+            assert first.discovery.state == "announcing on 127.0.0.1"
+            assert "::1" in (await second.next_found()).hosts
+
+    _run(main())
+    assert "::1" not in caplog.text
+
+
 def test_stopping_is_possible_at_any_time() -> None:
     async def main() -> None:
         never_started = Node("first")

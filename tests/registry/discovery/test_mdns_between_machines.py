@@ -178,6 +178,17 @@ def test_a_machine_plugged_in_later_is_found(namespaces: MachineFactory, keeps_a
         second.expect("found", source="mDNS: left", hosts=[left.ipv4, left.ipv6])
 
 
+def test_a_machine_that_started_offline_is_found_on_ipv6_alone(namespaces: MachineFactory) -> None:
+    left, right = namespaces(2, ipv4=False)
+    right.link_down()
+    with announcing(left, "left") as first, announcing(right, "right") as second:
+        assert second.expect("started")["state"] == "announcing on 127.0.0.1"
+        right.link_up()
+        second.order("hosts")
+        first.expect("found", source="mDNS: right", hosts=[right.ipv6])
+        second.expect("found", source="mDNS: left", hosts=[left.ipv6])
+
+
 def test_nodes_find_each_other_after_a_distant_link_is_repaired(namespaces: MachineFactory) -> None:
     left, right = namespaces(2)
     right.isolate()

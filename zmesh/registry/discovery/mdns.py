@@ -226,6 +226,9 @@ class MdnsDiscovery:
         chosen = [host for host in self._hosts if host in local] or local
         if not chosen:
             raise RuntimeError("this machine has no network interface with an address")
+        # Linux has no IPv6 multicast on loopback, which Zeroconf would log as a warning. IPv4 reaches the same nodes.
+        if "127.0.0.1" in chosen:
+            return [host for host in chosen if host != "::1"]
         return chosen
 
     def _check_multicast(self) -> None:
