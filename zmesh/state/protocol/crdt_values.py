@@ -7,7 +7,7 @@ items under one key. The functions here decide which value those items stand for
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import starmap
+from itertools import islice, starmap
 from operator import attrgetter, itemgetter
 from typing import Final
 
@@ -170,10 +170,19 @@ def _as_dots(clock: Mapping[str, int]) -> tuple[Dot, ...]:
 
 
 def with_siblings(shard: Shard, delta: Delta) -> Delta:
-    """Return a copy of ``delta`` in which each new versioned value is accompanied by its committed siblings."""
+    """Return a copy of ``delta`` in which each change of a versioned key is accompanied by its committed values.
+
+    A removal needs them too: a receiver that has missed the replacement would take the removal for a deletion.
+    """
     found = []
+    completed_keys = set()
     for change in delta:
-        if any(item.kind == ItemKind.VERSIONED for item in change.added):
+        items = change.added
+        if not items and change.key not in completed_keys:
+            # One item shows the key's type, which spares a large set the scan.
+            items = tuple(islice(shard.items(change.key).values(), 1))
+        if any(item.kind == ItemKind.VERSIONED for item in items):
+            completed_keys.add(change.key)
             present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
             added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}

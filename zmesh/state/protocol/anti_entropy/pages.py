@@ -131,13 +131,17 @@ def _is_within(page: ShardPage, cursor: Cursor) -> bool:
 
 
 def removals_missed_by_sender(shard: Shard, page: ShardPage) -> Delta:
-    """Removals for the items that the other copy still lists, although they are known here to be removed."""
+    """Removals for the items that the other copy still lists, although they are known here to be removed.
+
+    A key is left out if the other copy lacks an item of it. That item may have replaced the removed one, so the removal
+    alone would look like a deletion. The other copy gets both with its own download.
+    """
     changes = []
     for listed in page.keys:
         ours = shard.committed_items(listed.key)
         dots = (*listed.seen, *(item.dot for item in listed.items))
         removed = tuple(dot for dot in dots if dot not in ours and shard.committed_context.covers(dot))
-        if removed:
+        if removed and all(map(page.context.covers, ours)):
             changes.append(KeyDelta(listed.key, (), removed))
     return tuple(changes)
 
