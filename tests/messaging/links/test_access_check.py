@@ -14,6 +14,7 @@ from zmesh.base.model import Overflow
 from zmesh.base.records import AgentRecord
 from zmesh.messaging.links.access_check import UNKNOWN_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.pending_requests import OpenRequests
@@ -65,6 +66,7 @@ class Bench:
         self.starter = mailboxes.handlers.starter
         requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock, self.runtime.timers)
         self.dispatcher = RecordDispatcher(self.runtime, mailboxes, requests)
+        LocalOutbox(self.runtime, self.dispatcher)
         self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), send_control=self.told.append)
         self.outbox.append_reply = lambda route, number, payload: self.told.append((number, decode_failure(payload)))
 
