@@ -266,8 +266,12 @@ class _Interrupter:
     def create(cls) -> _Interrupter | None:
         """Return a new pair, or None if the process has no descriptors left."""
         created: list[_Interrupter] = []
-        with suppress_system_errors():
-            uninterrupted(lambda: created.append(cls()))
+        try:
+            with suppress_system_errors():
+                uninterrupted(lambda: created.append(cls()))
+        except BaseException:  # Ctrl-C is raised once the pair exists, which must still be closed later.
+            _idle_interrupters.extend(created)
+            raise
         return created[0] if created else None
 
     def set(self) -> None:

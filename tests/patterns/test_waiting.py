@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import random
+import signal
 import socket
 import subprocess
 import sys
@@ -33,6 +34,7 @@ from zmesh.patterns import (
 )
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, PatternMachine, ReopenSocket
+from zmesh.patterns.machine.socket_lock import SocketLock
 from zmesh.patterns.machine.sockets import SocketConfig
 
 NEVER_S = 1000.0
@@ -231,6 +233,33 @@ def test_objects_that_sleep_in_turn_share_one_socket_pair(scene: Scene, monkeypa
             driver.next(0.01)
     assert len(pairs) <= 1
     assert all(end.fileno() == -1 for pair in pairs for end in pair)
+
+
+def test_socket_pair_is_closed_if_ctrl_c_comes_while_it_is_created(scene: Scene, monkeypatch) -> None:
+    pairs = []
+    create_pair = socket.socketpair
+    is_handled = threading.Event()
+
+    def interrupt(*_):
+        is_handled.set()
+        raise KeyboardInterrupt
+
+    def create_and_signal():
+        pairs.append(create_pair())
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        is_handled.wait(PATIENCE_S)
+        return pairs[-1]
+
+    SocketLock().close()  # This frees the idle pairs.
+    monkeypatch.setattr(socket, "socketpair", create_and_signal)
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            scene.driver.next(PATIENCE_S)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    scene.driver.close()
+    assert [end.fileno() for pair in pairs for end in pair] == [-1, -1]
 
 
 def test_thread_that_never_has_to_sleep_gives_way(scene: Scene) -> None:
