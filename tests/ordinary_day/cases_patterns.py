@@ -297,5 +297,6 @@ CASES = [
     Case("publication proxy", publish_through_proxy, partial(read_socket, zmq.SUB), PUB_SUB),
     Case("Espresso", publish_through_espresso, partial(read_socket, zmq.SUB), PUB_SUB),
     Case("Black Box", publish_through_black_box, partial(read_socket, zmq.PULL), PUB_SUB),
-    Case("Clone", set_keys, read_keys, PUB_SUB),
+    # Each message has its own key. After an outage, a live update can overtake the snapshot with the missed keys.
+    Case("Clone", set_keys, read_keys, PUB_SUB, may_reorder=True),
 ]

@@ -65,6 +65,8 @@ class Case:
     """Whether the API may deliver less than the bare socket. It must still count what it drops."""
     may_repeat: bool = False
     """Whether the API delivers at least once, or in any order."""
+    may_reorder: bool = False
+    """Whether the API delivers in any order, but without duplicates."""
     fails_fast: bool = False
     """Whether the API raises an error once a node is presumed dead, so that the outage needs the preset "patient"."""
 
@@ -207,7 +209,9 @@ class ReceivingEnd(CaseEnd):
         if self.error or self.board.get(f"{self.name} has failed") or time.monotonic() - self.active_at > SILENCE_S:
             return True
         count = self.workload.count
-        return count - 1 in self.numbers or len(set(self.numbers)) + self.count_dropped() >= count
+        if count - 1 in self.numbers and not self.case.may_reorder:
+            return True
+        return len(set(self.numbers)) + self.count_dropped() >= count
 
     def report(self):
         return super().report() | {"numbers": self.numbers}

@@ -33,8 +33,10 @@ def find_faults(case, condition, senders, receivers):
     missing = len(set(range(first, count)) - set(numbers))
     if dropped < missing:
         yield f"{missing} messages are missing, but {dropped} were counted as dropped"
-    if not case.may_repeat and numbers != sorted(set(numbers)):
-        yield f"messages were repeated or reordered: {numbers}"
+    if not case.may_repeat and len(numbers) > delivered:
+        yield f"messages were repeated: {numbers}"
+    if not case.may_repeat and not case.may_reorder and numbers != sorted(numbers):
+        yield f"messages were reordered: {numbers}"
 
 
 def test_every_way_to_send_delivers_as_much_as_a_bare_socket(namespaces, tmp_path):

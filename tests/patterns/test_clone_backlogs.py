@@ -75,6 +75,16 @@ def test_updates_are_applied_during_a_refresh_and_reported_once() -> None:
     assert not client.changed
 
 
+def test_each_key_is_reported_once_when_an_update_overtakes_the_snapshot() -> None:
+    client = following_client()
+    publish(client, 2.0, SUBSCRIBED)
+    publish(client, 2.0, Update(b"live", 7, value=b"2"))
+    assert client.take_changed() == (b"live", b"2")
+    load(client, 2.0, 6, Update(b"valve", 6, value=b"open"), Update(b"missed", 6, value=b"1"))
+    assert client.take_changed() == (b"missed", b"1")
+    assert not client.has_unread()
+
+
 @pytest.mark.parametrize("now", [0.5, 2.0])
 @pytest.mark.parametrize("loss", ["overflow", "gap", "reconnect"])
 def test_a_client_that_has_lost_updates_needs_a_snapshot(loss: str, now: float) -> None:
