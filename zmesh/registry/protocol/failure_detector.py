@@ -277,6 +277,11 @@ class Neighbour:
         return self.paused_until > self.heard_at
 
     @property
+    def needs_extra_polls(self) -> bool:
+        """Whether the neighbour skips or loses heartbeats. If they are only late, polls would add to its overload."""
+        return self.alternates and (self.is_silent_since_pause or self.losses.lost_share > 0)
+
+    @property
     def may_be_replaced(self) -> bool:
         """Whether the neighbour's latest message had a lower incarnation number than expected.
 
@@ -342,7 +347,7 @@ class Neighbour:
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
             return self.poll_not_before
-        wait_s = EXTRA_POLL_SHARES[0] * self.timings.suspect_after_s if self.alternates else self.poll_after_s
+        wait_s = EXTRA_POLL_SHARES[0] * self.timings.suspect_after_s if self.needs_extra_polls else self.poll_after_s
         return max(self.poll_not_before, self.silent_since + wait_s)
 
     def record_poll(self, now: float) -> None:
