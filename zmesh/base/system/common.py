@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import selectors
 import socket
+import time
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
+
+# The monotonic clock advances in steps of this size: 16 ms on Windows, and at most a microsecond elsewhere.
+CLOCK_TICK_S: Final = time.get_clock_info("monotonic").resolution
 
 # -- waiting for descriptors -------------------------------------------------------------------------------------------
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Container, Mapping
 from math import inf
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.system import CLOCK_TICK_S
 from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import Frame, ReceivedFrame
@@ -23,7 +23,7 @@ MAX_CLOCK_SKEW_MS: Final = 300_000
 PROBE_S: Final = 5.0
 # Peers are told if this machine's clock is set by this much. They take a smaller step for jitter, which is never
 # charged. On Windows, the clocks tick only every 16 ms, and their difference varies accordingly.
-MIN_STEP_S: Final = max(JITTER_S / 2, 3 * time.get_clock_info("monotonic").resolution)
+MIN_STEP_S: Final = max(JITTER_S / 2, 3 * CLOCK_TICK_S)
 
 
 class OwnClock:
