@@ -159,7 +159,8 @@ class Dnsmasq(_Process):
 
     def __init__(self, home: Path, *records: str) -> None:
         super().__init__()
-        self._command = dnsmasq_command()
+        # Otherwise, each TCP connection forks a child, which can still hold the port after ``stop``.
+        self._command = [*dnsmasq_command(), "--no-daemon"]
         self._home = home
         self.records = records
         self.port = free_port()
