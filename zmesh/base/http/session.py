@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import os
 import socket
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from typing import Final, NoReturn
+from weakref import WeakSet
 
 import aiohttp
 from aiohttp.abc import ResolveResult
@@ -25,6 +28,8 @@ logger = logging.getLogger("zmesh.discovery")
 OK: Final = 200
 # An error message quotes at most this many bytes of an unexpected response.
 MAX_SHOWN: Final = 200
+# ``close`` waits at most this long for the event loop to close the sockets, which takes it a few iterations.
+CLOSE_S: Final = 0.1
 
 
 class HttpSession:
@@ -40,13 +45,14 @@ class HttpSession:
         self._versions = _versions(files)
         self._context = tls_context(files) if url.startswith("https:") else None
         self._session: aiohttp.ClientSession | None = None
+        self._sockets: WeakSet[socket.socket] = WeakSet()
 
     async def request(
         self, method: str, url: str, body: bytes, headers: Mapping[str, str], query: Mapping[str, str] | None = None
     ) -> aiohttp.ClientResponse:
         """Send a request, and return when the headers of the response have arrived. The caller closes the response."""
         if self._session is None:
-            connector = aiohttp.TCPConnector(limit=0, resolver=_NameResolver())
+            connector = aiohttp.TCPConnector(limit=0, resolver=_NameResolver(), socket_factory=self._create_socket)
             self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
         self._reload_changed_files()
         # aiohttp warns about large bodies of type bytes.
@@ -54,6 +60,12 @@ class HttpSession:
         # True selects aiohttp's default, for a session without TLS.
         tls = self._context or True
         return await self._session.request(method, url, params=query, data=data, headers=headers, ssl=tls)
+
+    def _create_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
+        family, kind, protocol, _, _ = address
+        created = socket.socket(family, kind, protocol)
+        self._sockets.add(created)
+        return created
 
     def _reload_changed_files(self) -> None:
         versions = _versions(self._files)
@@ -91,6 +103,18 @@ class HttpSession:
         """Close all connections."""
         if self._session is not None:
             await self._session.close()
+        # aiohttp forgets a connection when it begins to close it, but TLS then still waits for the server's reply.
+        for each in self._sockets:
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + CLOSE_S
+        while self._has_open_sockets and clock() < deadline:  # noqa: ASYNC110 - no event reports their end
+            await asyncio.sleep(0)
+
+    @property
+    def _has_open_sockets(self) -> bool:
+        return any(each.fileno() >= 0 for each in self._sockets)
 
 
 def reason_of(error: BaseException) -> str:
