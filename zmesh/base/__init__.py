@@ -19,7 +19,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports and cached properties, which keep the start of a program short
-    version.py      the version of zmesh
+    version.py      the version of zmesh and of its protocols
     config/         ``NetworkConfig``, timings and presets, address parsing, settings from variables and files
     http/           HTTP clients for etcd and Consul
     interpreter/    all patches of Python, and all uses of asyncio's private names
