@@ -13,6 +13,7 @@ VERSIONS = {
     "946fe9f2": "0.8.0",
     "2e01442d": "0.9.0",
     "a731fc87": "0.10.0",
+    "b80be998": "0.11.0",
 }
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
 COMMITS_WITH_JOBS = list(VERSIONS)[2:]

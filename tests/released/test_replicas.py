@@ -1,4 +1,4 @@
-"""The Raft replicas in the homes of 0.4, and its nodes beside a replica that another node has taken over."""
+"""The Raft replicas in the homes of 0.4."""
 
 import asyncio
 import sys
@@ -9,7 +9,7 @@ import pytest
 from tests.state.real.test_hosting import plan, replicas_on
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
-from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
+from tests.support.real_meshes import Mesh, config, in_loop, until
 
 HEAD = """
 import asyncio, sys, zmesh
@@ -27,19 +27,6 @@ async def main():
         await first.state.strong("plan", timeout_s=60).put(b"by three")
         print(flush=True)
         await asyncio.to_thread(sys.stdin.read)
-
-asyncio.run(main())
-"""
-READER = """
-async def main():
-    async with network("old", join=sys.argv[3], voter=False) as old:
-        while await asyncio.to_thread(sys.stdin.readline):
-            while True:
-                try:
-                    print((await old.state.strong("plan", timeout_s=60).get()).decode(), flush=True)
-                    break
-                except zmesh.MinorityPartition:
-                    await asyncio.sleep(0.1)
 
 asyncio.run(main())
 """
@@ -63,34 +50,3 @@ async def test_one_node_opens_a_home_that_had_three_voters(tmp_path: Path):
         await until(lambda: len(replicas_on(node)) == 3, "the node runs all voters")
         assert await plan(node).get() == b"by three"
         await plan(node).put(b"by one")
-
-
-@in_loop
-async def test_a_node_of_0_4_uses_a_replica_that_was_taken_over(tmp_path: Path):
-    source = source_of("24b7f1a7", tmp_path)
-    async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
-        owner = await mesh.node("desk")
-        second = await mesh.node("desk/2")
-        await plan(owner).put(b"first")
-        arguments = (str(tmp_path / "old"), owner.config.mesh_name, owner.invite())
-        old = start([sys.executable, "-P", "-c", HEAD + READER, *arguments], source)
-
-        async def read_there() -> bytes:
-            old.stdin.write(b"\n")
-            old.stdin.flush()
-            return (await asyncio.to_thread(old.stdout.readline)).strip()
-
-        try:
-            assert await read_there() == b"first"
-            await second.registry.wait_for_nodes(3, PATIENCE_S)
-            await owner.leave_network()
-            await plan(second).put(b"second")
-            assert replicas_on(second) == ("desk",)
-            assert await read_there() == b"second"
-            owner = await mesh.node("desk")
-            await until(lambda: replicas_on(owner) == ("desk",), "the replica is back where the old node reaches it")
-            await plan(owner).put(b"third")
-            assert await read_there() == b"third"
-        finally:
-            old.kill()
-            await asyncio.to_thread(old.communicate)

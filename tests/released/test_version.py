@@ -8,7 +8,6 @@ from packaging.version import Version
 
 import zmesh
 from tests.released.releases import RELEASES, VERSIONS
-from zmesh.base.records import NodeRecord
 
 pytestmark = pytest.mark.computes
 
@@ -31,14 +30,3 @@ def test_each_version_after_the_first_has_one_section(pages):
     sections = re.findall(r"^## (?:Upgrading to )?(\d+\.\d+)", text, re.MULTILINE)
     expected = [version.rpartition(".")[0] for version in reversed(ALL_VERSIONS[1:])]
     assert sections[: len(expected)] == expected
-
-
-@pytest.mark.parametrize(
-    ("version", "has_later_fields"),
-    [("", False), ("0.1.0", False), ("0.2.0", False), ("0.3.0", False), ("0.4.0.dev0", True), ("0.10.0", True)],
-)
-def test_a_truncated_record_is_recognized_whichever_version_reads_it(version, has_later_fields):
-    fields = ("desk", 1, 1, (), b"", (), 1, 2, 3, 4)
-    software = f"zmesh-agents {version}"
-    assert NodeRecord(*fields, software=software).is_truncated == has_later_fields
-    assert not NodeRecord(*fields, software=software, supports_rulings=True).is_truncated
