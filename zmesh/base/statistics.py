@@ -269,8 +269,8 @@ class NodeActivity(Struct, frozen=True, kw_only=True):
     """How many messages and answers went to each of the 100 busiest peers since that peer last reconnected."""
     agents: dict[int, tuple[int, int]] = {}
     """For the 100 busiest agents, by id: how many messages each has received, and how many are still unfinished."""
-    problems: list[Incident] | None = None
-    """The node's ongoing faults, or None from an earlier version. Details need the right to ``administer``."""
+    problems: list[Incident] = []
+    """The node's ongoing faults. Details need the right to ``administer``."""
     failures: dict[int, int] = {}
     """For up to 100 agents, by id: how many handlers raised an exception, and how many requests timed out."""
     errors: list[tuple[int, int, str]] = []

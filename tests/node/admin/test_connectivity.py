@@ -9,14 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from zmesh import AuthorityMember, DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
-from zmesh.base.records import NodeRecord, RelayAddress, RelayPart
+from zmesh.base.records import NodeRecord, RelayAddress
 from zmesh.node.admin.connectivity import check_dialling
 from zmesh.testing import World, direct
 from zmesh.tools.commands.doctor import check_members, dial_findings, relay_findings
 
 
 def record(name: str, **fields: object) -> NodeRecord:
-    fields = {"relay_part": RelayPart.OFFERS} | fields
     return NodeRecord(name, 1, 1, b"", name.partition("/")[0], ("10.0.0.1",), 7650, 7651, 7652, 7653, **fields)
 
 
@@ -31,26 +30,12 @@ def checked(own: NodeRecord, *others: NodeRecord) -> DialCheck:
 def test_one_node_of_three_other_machines_is_asked_and_the_relay_is_among_them() -> None:
     others = [*map(record, ("laptop/2", "desk", "desk/2", "mute", "nas", "server")), record("a", client=True)]
     assert checked(record("laptop", via=(RelayAddress("server", 8, 1),)), *others) == DialCheck(
-        reached_by=("desk",), failures={"server": "nothing answers"}, unanswered=("mute",), outdated=()
+        reached_by=("desk",), failures={"server": "nothing answers"}, unanswered=("mute",)
     )
 
 
-def test_all_members_of_an_earlier_version_are_named_once_a_node_is_relayed() -> None:
-    names = [f"old{number:02}" for number in range(40)]
-    check = checked(record("own"), *(record(name, relay_part=RelayPart.UNKNOWN) for name in names))
-    assert (check.reached_by, check.unanswered) == ((), ())
-
-    def laptop(*relays: str) -> NodeInfo:
-        place = {"address": "", "port": 0, "incarnation": 1, "last_heartbeat": 1}
-        return NodeInfo(node_id="laptop", status=NodeStatus.ACTIVE, relays=relays, **place)
-
-    assert relay_findings([laptop()], check.outdated) == []
-    (finding,) = relay_findings([laptop("server")], check.outdated)
-    assert (finding.is_well, finding.advice) == (False, f"upgrade zmesh on {', '.join(names)}")
-
-
 def test_doctor_calls_only_a_proven_path_ok() -> None:
-    check = DialCheck(reached_by=("desk",), failures={"a": "closed", "b": "closed"}, unanswered=("c",), outdated=())
+    check = DialCheck(reached_by=("desk",), failures={"a": "closed", "b": "closed"}, unanswered=("c",))
     findings = dial_findings(check, SimpleNamespace(is_client=False, relays=("a",)), responding=["a"])
     assert [(each.text.split()[0], each.is_well) for each in findings] == [
         ("desk", True),
@@ -69,8 +54,8 @@ def listed(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) 
 
 def test_doctor_names_this_nodes_relays_once_all_are_gone() -> None:
     laptop, gone = listed("laptop", is_self=True, relays=("server", "spare")), listed("server", NodeStatus.DISCONNECTED)
-    assert relay_findings([laptop, gone, listed("spare")], ()) == []
-    assert [each.text for each in relay_findings([laptop, gone], ())] == [
+    assert relay_findings([laptop, gone, listed("spare")]) == []
+    assert [each.text for each in relay_findings([laptop, gone])] == [
         "this node's relay, server or spare, is unreachable"
     ]
 

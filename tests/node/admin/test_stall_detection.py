@@ -11,11 +11,10 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
-from tests.support.real_meshes import agents, link_of, node_of, until
+from tests.support.real_meshes import agents, node_of, until
 from zmesh import IncidentKind
 from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.messaging.protocol.control_codec import ActivityReport, AskActivity, decode_control, encode_control
 from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import check_problems
 from zmesh.tools.commands.findings import latest_incidents
@@ -313,19 +312,6 @@ async def test_many_problems_fit_into_one_record_and_hide_no_other_kind(mesh: Si
     assert "audit_failed" in {problem.kind for problem in told}
     assert f"and {151 - len(told)} more:" in told[-1].reason
     assert len(msgspec.msgpack.encode([problem.reason for problem in told])) < INLINE_BYTES
-
-
-@simulated
-async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMesh) -> None:
-    a, b = await mesh.pair()
-
-    def as_before(_: object, question: AskActivity) -> None:
-        elements = msgspec.msgpack.decode(encode_control(ActivityReport(question.request_id, {}, {}, {})))
-        link_of(b, "a").append_control(decode_control(msgspec.msgpack.encode(elements[:6])))
-
-    node_of(b).plane.dispatcher.register_control(AskActivity, as_before)
-    found = [(each.is_well, each.text.partition(":")[0]) for each in await check_problems(a)]
-    assert found == [(True, "no ongoing problems on a"), (None, "b was not checked")]
 
 
 @pytest.mark.parametrize("evidence", ["waits for a CPU", "overload"])

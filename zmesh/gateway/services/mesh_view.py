@@ -380,9 +380,6 @@ def _nodes_by_function(agents: list[AgentNode]) -> dict[str, list[str]]:
 
 
 def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | None) -> LiveAgent:
-    # A node of an earlier version reports neither problems nor failures.
-    if activity.problems is None:
-        return agent
     agent_id = agent.info.agent_id
     failures = activity.failures.get(agent_id, 0)
     if not failures:

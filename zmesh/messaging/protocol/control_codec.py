@@ -26,6 +26,7 @@ from zmesh.base.limits import (
 )
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import WireAgentId, WireNodeName, WireNumber, WirePriority, WireTimestamp, encode
+from zmesh.messaging.protocol.loss_log import LossCause
 
 MAX_DETAIL_CHARS = 500
 
@@ -128,11 +129,9 @@ MAX_POLICIES: Final = 64
 
 
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
+    """Asks a node for the policy that it enforces."""
 
     request_id: WireNumber
-    # Older nodes ignore the following fields. They also ignore the fields after ``refusals`` in ``PolicyReport`` and
-    # ``RefusalsLeft``.
     wants_history: bool = False
     # If this is not 0, the answer should include the policy with this number.
     wanted: WireNumber = 0
@@ -174,8 +173,8 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
     would_allow: _OwnRefusals = []
 
 
-# The next three messages exchange audit log checkpoints. They are sent only to nodes that announce ``has_policies``. A
-# *checkpoint* is another node's signature on the latest entry of an audit log, and takes about 700 bytes.
+# The next three messages exchange audit log checkpoints. A *checkpoint* is another node's signature on the latest entry
+# of an audit log, and takes about 700 bytes.
 
 MAX_CHECKPOINTS: Final = 12
 _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -197,7 +196,7 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     request_id: WireNumber
     node_id: WireNodeName
     # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
-    # reset before it answers. Older nodes ignore this field. See ``zmesh/security/auditing/reset.py``.
+    # reset before it answers. See ``zmesh/security/auditing/reset.py``.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
@@ -222,7 +221,7 @@ MAX_REPORTED: Final = 100
 
 
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks a node for its statistics and problems. It is sent only to nodes that announce ``supports_activity``."""
+    """Asks a node for its statistics and problems."""
 
     request_id: WireNumber
 
@@ -230,7 +229,7 @@ class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11
 class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     """Answers ``AskActivity``.
 
-    ``numbers`` and ``durations`` are keyed by field names of ``Statistics``. The receiver ignores unknown keys.
+    ``numbers`` and ``durations`` are keyed by field names of ``Statistics``.
     """
 
     request_id: WireNumber
@@ -241,10 +240,8 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     sent_to: Annotated[dict[WireNodeName, WireNumber], Meta(max_length=MAX_REPORTED)]
     # Each value is a pair of message counts: (received in total, still queued or being handled).
     agents: Annotated[dict[WireAgentId, tuple[WireNumber, WireNumber]], Meta(max_length=MAX_REPORTED)] = {}
-    # Each problem is (kind, start time, source, reason). This field is None in reports from older nodes.
-    problems: (
-        Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None
-    ) = None
+    # Each problem is (kind, start time, source, reason).
+    problems: Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] = []
     # These have each agent's number of failures, and the latest errors as (agent, time, message).
     failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
     errors: Annotated[list[tuple[WireAgentId, WireTimestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
@@ -282,10 +279,7 @@ class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false.
-
-    It is sent only to nodes that announce ``supports_activity``.
-    """
+    """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false."""
 
     request_id: WireNumber
     is_on: bool
@@ -307,7 +301,7 @@ class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16
 class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The wire format of a ``Loss``, which describes messages that were not delivered or not handled."""
 
-    cause: _ShortText
+    cause: LossCause
     when_ms: WireTimestamp
     message_id: Annotated[str, Meta(max_length=2 * MESSAGE_ID_BYTES)]
     count: WireNumber
@@ -319,7 +313,7 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Asks a node for its recent message losses. It is sent only to nodes that announce ``supports_activity``."""
+    """Asks a node for its recent message losses."""
 
     request_id: WireNumber
 
@@ -332,7 +326,7 @@ class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18)
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
+    """Asks a node to search its audit log."""
 
     request_id: WireNumber
     # An entry matches if it contains all these words.
@@ -353,8 +347,6 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
 
 
 # -- rulings and certificates ------------------------------------------------------------------------------------------
-
-# The following control messages are sent only to nodes that announce ``supports_rulings``.
 
 _Digest = Annotated[int, Meta(ge=0)]
 
@@ -463,14 +455,14 @@ SUPPORTS_HISTORY: Final = "supports_history"
 
 
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
-    """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
+    """A long poll for the statistics of a node's functions."""
 
     request_id: WireNumber
     # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
     # ``after`` is the highest revision of the statistics received so far.
     epoch: WireNumber
     after: WireNumber
-    waits: bool = True  # False asks for an answer at once, even if nothing has changed. Ignored before revision 7.
+    waits: bool = True  # False asks for an answer at once, even if nothing has changed.
 
 
 class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
@@ -489,7 +481,7 @@ _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 
 
 class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
-    """Asks for a node's publishers and subscribers. It is sent only to nodes that announce ``supports_observers``."""
+    """Asks for a node's publishers and subscribers."""
 
     request_id: WireNumber
     pattern: _TopicName
@@ -624,7 +616,7 @@ MAX_LETTERS: Final = 1000
 
 
 class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
-    """Asks a node of revision 8 to act on dead letters.
+    """Asks a node to act on dead letters.
 
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
     """

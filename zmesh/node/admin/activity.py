@@ -21,7 +21,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
-from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
+from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
@@ -36,7 +36,7 @@ from zmesh.messaging.protocol.control_codec import (
     ReportedLoss,
 )
 from zmesh.messaging.protocol.frames import encodable
-from zmesh.messaging.protocol.loss_log import Loss, LossCause
+from zmesh.messaging.protocol.loss_log import Loss
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
@@ -85,7 +85,7 @@ class MeshActivity:
         plane.dispatcher.register_control(AskLosses, self._handle_losses_request)
 
     async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
-        """Return the activity of a node. Raises ``PeerLost``, ``UsageError`` or ``RequestTimeout``."""
+        """Return the activity of a node. Raises ``PeerLost`` or ``RequestTimeout``."""
         if node_id == self._own:
             return NodeActivity(
                 node_id=node_id,
@@ -98,8 +98,6 @@ class MeshActivity:
             )
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
-        if not self._registry.table.supports_activity(node_id):
-            raise UsageError(f"node {node_id} runs an older version of zmesh that does not report its activity")
         try:
             async with asyncio.timeout(timeout_s):
                 report = await self._rpc.call(node_id, AskActivity, ActivityReport)
@@ -110,7 +108,7 @@ class MeshActivity:
             statistics=read_report(report),
             sent_to=report.sent_to,
             agents=report.agents,
-            problems=None if report.problems is None else [_read_problem(*fields) for fields in report.problems],
+            problems=[_read_problem(*fields) for fields in report.problems],
             failures=report.failures,
             errors=report.errors,
         )
@@ -130,7 +128,6 @@ class MeshActivity:
             durations,
             self._sent_to(),
             self._message_counts(),
-            problems=[],
             failures=self._failures(),
         )
         if reply_to.closed is None:
@@ -179,8 +176,6 @@ class MeshActivity:
 
     async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
         name = record.node_id
-        if not record.supports_activity:
-            return Unreached(name, "earlier_version", "runs an older version that does not report lost messages")
         try:
             async with asyncio.timeout(timeout_s):
                 report = await self._rpc.call(name, AskLosses, LossReport)
@@ -195,11 +190,8 @@ class MeshActivity:
                 "refused",
                 "the policy does not give this node the 'administer' permission: run the command on that machine",
             )
-        # Skip unknown causes, which a node with a later version may report.
-        known = frozenset(LossCause)
-        losses = [loss for loss in reversed(report.losses) if loss.cause in known]
-        # Both classes have the same fields. Only the first one, the cause, needs converting.
-        return [Loss(LossCause(loss.cause), *astuple(loss)[1:]) for loss in losses]
+        # Both classes have the same fields.
+        return [Loss(*astuple(loss)) for loss in reversed(report.losses)]
 
     def _handle_losses_request(self, reply_to: Outbox, request: AskLosses) -> None:
         reported: list[ReportedLoss] = []
@@ -276,7 +268,7 @@ def _read_problem(kind: str, at_ms: int, source: str, reason: str) -> Incident:
 
 
 def read_report(report: ActivityReport) -> Statistics:
-    """Decode a node's statistics. The node may have another version. Raises ``ProtocolViolation``."""
+    """Decode a node's statistics. Raises ``ProtocolViolation``."""
     durations = {
         name: {"total_s": total / MICROSECONDS_PER_S, "counts": counts}
         for name, (total, counts) in report.durations.items()

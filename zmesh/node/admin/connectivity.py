@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
-from zmesh.base.records import NodeRecord, RelayPart
+from zmesh.base.records import NodeRecord
 from zmesh.node.environment import ControlPlaneApi
 
 # At most this many machines are asked to dial.
@@ -27,8 +27,6 @@ class DialCheck(Struct, frozen=True, kw_only=True):
     """For each member that could not connect, what it found at this node's addresses."""
     unanswered: tuple[str, ...]
     """The members that were asked, but did not try to connect in time."""
-    outdated: tuple[str, ...]
-    """The members on other machines whose version supports neither this check nor relays."""
 
 
 async def check_dialling(
@@ -42,11 +40,9 @@ async def check_dialling(
     others = [record for record in members if record.machine != own.machine and not record.client]
     # A record's ``via`` lists the relays through which its node can be reached.
     relays = [via.relay for via in own.via]
-    # Versions that lack this check also do not announce whether they relay, which leaves the field ``UNKNOWN``.
-    supporting = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
     node_by_machine: dict[str, str] = {}
-    supporting.sort(key=lambda record: (record.node_id not in relays, bool(record.via), record.node_id))
-    for record in supporting:
+    others.sort(key=lambda record: (record.node_id not in relays, bool(record.via), record.node_id))
+    for record in others:
         node_by_machine.setdefault(record.machine, record.node_id)
     asked = list(node_by_machine.values())[:MAX_ASKED]
 
@@ -62,5 +58,4 @@ async def check_dialling(
         reached_by=tuple(name for name, failure in results.items() if failure == ""),
         failures={name: failure for name, failure in results.items() if failure},
         unanswered=tuple(name for name, failure in results.items() if failure is None),
-        outdated=tuple(sorted(record.node_id for record in others if record.relay_part == RelayPart.UNKNOWN)),
     )
