@@ -14,7 +14,6 @@ from pydantic import SecretStr
 
 import zmesh
 from tests.released.test_format_3 import DAMAGE, status_when
-from tests.released.test_pickles import lost
 from tests.released.test_stored import MUCH_LATER, NEXT_DAY, PATIENCE_S, printed_by
 from tests.support.real_meshes import config, until
 from zmesh.security import Keystore
@@ -120,6 +119,15 @@ RESULTS = {
 }
 
 # -- what must be there ------------------------------------------------------------------------------------------------
+
+
+def lost(was, now, what: str) -> list[str]:
+    """The fields that have gone or changed. A class may have new ones."""
+    if isinstance(was, dict) and isinstance(now, dict):
+        return [each for name in was for each in lost(was[name], now.get(name, "gone"), f"{what}.{name}")]
+    if isinstance(was, list) and isinstance(now, list) and len(was) == len(now):
+        return [each for pair in zip(was, now, strict=True) for each in lost(*pair, what)]
+    return [] if was == now else [f"{what} was {was!r}, and is {now!r}"]
 
 
 async def read_without_a_worker(network):

@@ -5,19 +5,27 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import pickle
+import typing
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 
+import zmesh
 from tests.released.releases import RELEASES
 from tests.released.surface import LISTS, PUBLIC, names, public_names
+from zmesh.patterns import Published
 
 pytestmark = pytest.mark.computes
 
 # Public classes had these for other modules of zmesh: they took or gave objects that no program could make.
 INTERNAL = {
     "zmesh.security.Claim.new",
+    "zmesh.Agent.forget_route",
     "zmesh.Agent.remember_route",
     "zmesh.Agent.remember_share",
     "zmesh.Registry.add_self",
@@ -28,6 +36,7 @@ INTERNAL = {
     "zmesh.State.new",
     *(f"zmesh.{mode}{kind}.new" for mode in ("", "Blocking") for kind in ("Remote", "RemoteStream", "NamedRemote")),
 }
+FORMER_ALIASES = {"BroadcastSeal", "Claim", "Enrolled", "NodeNotary"}
 # Only the first release had these loggers.
 FORMER_LOGGERS = {f"zmesh.{name}" for name in ("coordinator", "health", "joining", "renewal", "routing", "whereabouts")}
 # The list of the prompt's commands also has the first word of each heading of its help. These were no commands.
@@ -84,6 +93,8 @@ def recorded(part: str) -> Iterator[tuple[str, str, Any]]:
 def test_every_released_name_and_parameter_is_there(module: str) -> None:
     now, missing = names(module), []
     for release, name, released in recorded(module):
+        if name in FORMER_ALIASES:
+            continue
         what = f"{module}.{name}"
         compare = _missing_of_class if isinstance(released, dict) else _missing
         found = compare(what, released, now[name]) if name in now else [f"{what} has gone"]
@@ -127,3 +138,20 @@ def test_everything_offered_is_explained(module: str) -> None:
                 and not inspect.getdoc(getattr(found, member))
             ]
     assert bare == []
+
+
+@pytest.mark.parametrize("module", PUBLIC)
+def test_public_classes_and_functions_name_a_public_module(module: str) -> None:
+    """Job histories store ``__module__``, so it must not change when a file moves. The remedy is ``@exported_from``."""
+    imported = importlib.import_module(module)
+    values = [getattr(imported, name) for name in public_names(imported)]
+    offered = [each for each in values if isinstance(each, type) or inspect.isfunction(each)]
+    assert [each.__qualname__ for each in offered if each.__module__ not in PUBLIC] == []
+    assert [pickle.loads(pickle.dumps(each)) for each in offered] == offered
+
+
+def test_annotations_of_public_classes_resolve_in_their_own_module() -> None:
+    assert typing.get_type_hints(zmesh.NetworkConfig)["home"] is Path
+    assert msgspec.inspect.type_info(zmesh.JobStatus).fields
+    published = pydantic.TypeAdapter(Published).validate_python({"topic": "news", "frames": ["hello"]})
+    assert published.frames == [b"hello"]

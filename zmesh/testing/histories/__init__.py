@@ -7,8 +7,6 @@ returns a ``Verdict``, which names the few operations that contradict each other
 - ``linearizability``, ``causality`` and ``isolation``: one checker each
 - ``graph``: the search for cycles, which the last two share
 - ``store_models``, ``order_search`` and ``counterexamples``: the parts of the linearizability checker
-
-The imports with ``as`` are no public names, but pickles look for those classes here.
 """
 
 from zmesh.testing.histories.causality import check_causality
@@ -36,10 +34,7 @@ from zmesh.testing.histories.operations import (
     Verdict,
     WriteVersion,
 )
-from zmesh.testing.histories.operations import NoResult as NoResult
 from zmesh.testing.histories.store_models import IMPOSSIBLE, Effect, LockModel, Model, RegisterModel
-from zmesh.testing.histories.store_models import LockState as LockState
-from zmesh.testing.histories.store_models import _Impossible as _Impossible
 
 __all__ = [
     "FAILED",

@@ -20,7 +20,6 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 
-@exported_from("zmesh.testing.histories")
 class NoResult(enum.Enum):
     """Stands for the result where there was none."""
 

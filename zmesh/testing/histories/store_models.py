@@ -17,7 +17,6 @@ from zmesh.errors import UsageError
 from zmesh.testing.histories.operations import UNKNOWN, Acquire, CompareAndSet, Delete, Get, Operation, Put, Release
 
 
-@exported_from("zmesh.testing.histories")
 class _Impossible(enum.Enum):
     IMPOSSIBLE = "impossible"
 
@@ -93,7 +92,6 @@ class RegisterModel(Model):
         return Effect.OVERWRITE if is_always_possible else Effect.CHANGE
 
 
-@exported_from("zmesh.testing.histories")
 class LockState(NamedTuple):
     """A lock's holder, and the last fencing token that any client is known to have received.
 
