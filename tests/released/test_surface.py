@@ -147,7 +147,7 @@ def test_public_classes_and_functions_name_a_public_module(module: str) -> None:
     values = [getattr(imported, name) for name in public_names(imported)]
     offered = [each for each in values if isinstance(each, type) or inspect.isfunction(each)]
     assert [each.__qualname__ for each in offered if each.__module__ not in PUBLIC] == []
-    assert [pickle.loads(pickle.dumps(each)) for each in offered] == offered
+    assert [pickle.loads(pickle.dumps(each)) for each in offered] == offered  # noqa: S301 - just made
 
 
 def test_annotations_of_public_classes_resolve_in_their_own_module() -> None:
