@@ -609,17 +609,18 @@ def test_ending_one_delegation_does_not_undo_the_newer_policy_of_another_delegat
     assert machines.desk.open_rulings().policy.order.text == STRICT
 
 
-def test_watch_rules_stay_comments_in_a_policy_that_is_carried_over(machines):
+def test_prefixed_watch_rules_stay_in_force_in_a_policy_that_is_carried_over(machines):
     desk = machines.desk.administration()
     desk.put_policy(OPEN, (), NOW, is_observed=False)
     desk.give_authority("laptop", machines.certificates(), NOW)
     machines.share()
     vault = machines.vault.administration()
-    signed = vault.put_policy(STRICT + b'may.watch = ["news"]\n', (), NOW + HOUR_MS, is_observed=False)
+    signed = vault.put_policy(STRICT + b'#[zmesh 0.7+] may.watch = ["news"]\n', (), NOW + HOUR_MS, is_observed=False)
     desk.take_authority("laptop", machines.certificates(), NOW + DAY_MS)
     machines.tell(machines.desk, machines.vault)
     carried = machines.vault.administration().carry_over_policy()
-    assert carried.text == signed.text == STRICT + b'#[zmesh 0.7+] may.watch = ["news"]\n'
+    assert carried.number > signed.number
+    assert machines.vault.policy() == carried.text == STRICT + b'may.watch = ["news"]\n'
 
 
 def test_a_root_that_has_lost_its_rulings_confirms_the_policy_of_a_delegate_that_it_revokes(machines):

@@ -203,20 +203,10 @@ def test_a_registered_key_is_extended_or_replaced_and_has_one_name(tmp_path):
         tokens.renew("web", 0, public_key=first)
 
 
-def test_earlier_versions_read_a_renewed_token_and_this_version_reads_theirs(tmp_path):
-    class ReleasedToken(msgspec.Struct, array_like=True):
-        name: str
-        digest: bytes
-        made_ms: int
-        expires_ms: int
-        roles: tuple[str, ...] = ()
-        may: tuple[str, ...] = ()
-
-    Tokens(tmp_path).make("anna", 0, 5.0, may=["ask map"])
-    _, renewed = Tokens(tmp_path).renew("anna", 0)
-    released = msgspec.msgpack.decode(msgspec.msgpack.encode(renewed), type=ReleasedToken)
-    found = msgspec.msgpack.decode(msgspec.msgpack.encode(released), type=Token)
-    assert (found.digest, found.may) == (renewed.digest, ("ask map",))
+def test_a_stored_token_without_the_fields_of_a_renewal_is_read():
+    stored = msgspec.msgpack.encode(["anna", b"digest", 0, 5000, [], ["ask map"]])
+    found = msgspec.msgpack.decode(stored, type=Token)
+    assert (found.name, found.digest, found.may) == ("anna", b"digest", ("ask map",))
 
 
 @pytest.mark.parametrize("permission", ["fly away", "ask", "everyone may ask x"])

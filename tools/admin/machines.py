@@ -135,7 +135,6 @@ async def machines(context: CommandContext) -> Reports:
 _SYNC_NOTES = {
     "silent": "has not confirmed the latest changes",
     "not_stored": "cannot store revocations or policies",
-    "earlier_version": "ignores revocations and policies",
 }
 
 

@@ -178,10 +178,9 @@ async def _distribute(
 
     previous = _enforced_text(before)
     changes = await _changes(previous.encode(), text) if text and previous else []
-    enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
+    enforcing = [node.node_id for node in status.nodes if node.node_id not in status.missing]
     lines = [
         f"{outcome} on {', '.join(enforcing) or 'no node yet'}",
-        *_outdated_node_lines(status),
         *_change_lines(changes),
         *_dry_run_lines(text, before, status, observe=observe),
     ]
@@ -233,14 +232,11 @@ def _enforced_text(status: PolicyStatus) -> str:
     return "" if status.is_observed else status.text
 
 
-def _outdated_node_lines(status: PolicyStatus) -> list[str]:
-    old = [node.node_id for node in status.nodes if not node.enforces]
-    return [f"not enforced by {', '.join(old)}: upgrade zmesh there"] if old and status.text else []
-
-
 def _fields(status: PolicyStatus) -> dict[str, object]:
     fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
-    return {**fields, "missing": status.missing}
+    # Programs may read the documented field ``enforces``, which is true of every node.
+    nodes = [{**node, "enforces": True} for node in fields["nodes"]]
+    return {**fields, "nodes": nodes, "missing": status.missing}
 
 
 # -- the refusals of a dry run -----------------------------------------------------------------------------------------
@@ -346,7 +342,6 @@ def _heading_lines(status: PolicyStatus, differing: list[str]) -> list[str]:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
     if waiting := [name for name in status.missing if name not in differing]:
         about.append(f"# not enforced yet on {zmesh.security.some_of(waiting)}")
-    about += [f"# {line}" for line in _outdated_node_lines(status)]
     return about
 
 
@@ -416,7 +411,7 @@ async def history(context: CommandContext) -> Reports:
         try:
             changes = await _changes(orders[index + 1].text, order.text) if index + 1 < len(orders) else None
         except zmesh.security.PolicyError:
-            # The policy was written for a later version of zmesh.
+            # A policy that cannot be parsed is still listed.
             changes = []
         version = version_of(order.text)
         mark = " (in force)" if index == 0 else ""

@@ -65,7 +65,7 @@ class FunctionHistory(Struct, frozen=True, kw_only=True):
     hour_p95_ms: float | None
     """The 95th percentile of the duration over the whole hour."""
     missing_nodes: list[str]
-    """The nodes whose statistics may be missing, because they are unreachable or run an older version of zmesh."""
+    """The nodes whose statistics may be missing, because they are unreachable."""
 
 
 class MinuteRecord(Struct, array_like=True):

@@ -206,11 +206,6 @@ class Drainer:
         check_timeout(timeout_s, is_optional=False)
         if node_id not in self._registry.names():
             raise UsageError(f"there is no node {node_id!r} in the mesh{nearest(node_id, self._registry.names())}")
-        if not self._registry.table.supports_activity(node_id):
-            raise UsageError(
-                f"node {node_id} runs an older version of zmesh that cannot be drained remotely: drain it at its own "
-                "prompt, or call drain() in its program"
-            )
         timeout_ms = int(timeout_s * 1000)
         wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
         try:
@@ -225,12 +220,8 @@ class Drainer:
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{advice}") from None
         if report.refusal:
             raise Refused(report.refusal)
-        # The other node may run another version, so ignore unknown counts, and treat missing ones as zero.
-        counts = {"handlers": 0, "queued": 0, "unacknowledged": 0}
-        for name, number in report.left.items():
-            if name in Unfinished.__struct_fields__:
-                counts[name] = number
-        return Unfinished(**counts)
+        # The report has no counts if the maintenance has ended.
+        return Unfinished(**{name: report.left.get(name, 0) for name in Unfinished.__struct_fields__})
 
     def _on_request(self, outbox: Outbox, request: AskDrain) -> None:
         self._runtime.tasks.spawn(self._receive_drain(outbox, request))

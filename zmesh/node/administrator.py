@@ -137,7 +137,7 @@ class Administrator:
         self._control.refresh_rulings()
         await self._initial_sync.wait_until_complete()
         # The *reach* says which machines have confirmed the decision, and which have not.
-        reach = await self._propagation.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
+        reach = await self._propagation.wait(timeout_s, concerns=outcome.concerns)
         return replace(outcome, reach=reach)
 
     async def _sign(self, decide: Decide) -> Outcome:
@@ -167,7 +167,7 @@ class Administrator:
         )
         # An empty text removes the policy, or ends its dry run.
         warnings = await self._inventory.warnings() if text else ()
-        return replace(status, reach=reach, warnings=(*warnings, *self._policy.version_warnings()))
+        return replace(status, reach=reach, warnings=tuple(warnings))
 
     def _policy_changed(self) -> None:
         # When the root CA withdraws another machine's right to sign, it begins a new *term*: it signs the latest policy

@@ -139,7 +139,7 @@ class Credentials:
     def seal(self, array: bytes) -> bytes:
         """Mask a MessagePack array, such as the exception that a job records for a failed step.
 
-        A replay needs the original, so it is encrypted and appended as a binary item, which earlier versions ignore.
+        A replay needs the original, so it is encrypted and appended as a binary item.
         """
         masked = self.mask(array)
         if masked == array or self._sealer is None:

@@ -491,8 +491,8 @@ class NodeStore:
         return NameUse.BORROWED if self._is_marked_as_borrowed(name) else NameUse.RUNNING
 
     def _is_marked_as_borrowed(self, name: str) -> bool:
-        # The file stays until the name is locked again, and a node before version 0.10 does not delete it even then.
-        return is_there(self.path(name) / BORROWED) and not is_there(self.path(name) / ANNOUNCEMENT)
+        # The file stays until the name is locked again.
+        return is_there(self.path(name) / BORROWED)
 
     def announcement(self, name: str) -> RunningNode | None:
         """Read the pid and addresses that this node's process has stored, or return None if there are none yet."""
@@ -731,9 +731,8 @@ class NodeIssuer:
             # The generator resumes here only if the caller could not use ``first``. Either a local node is running
             # under that name, or another machine owns it.
             if first in own:
-                # Older zmesh versions named additional nodes ``desk-2`` instead of ``desk/2``. Reuse any such stored
-                # names, so that those nodes keep their data. Skip this slow search if ``first`` is the only stored
-                # name.
+                # A home may have further nodes stored as ``desk-2`` instead of ``desk/2``. Reuse such names, so that
+                # those nodes keep their data. Skip this slow search if ``first`` is the only stored name.
                 if len(own) > 1:
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)

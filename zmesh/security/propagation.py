@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from zmesh.base.public import exported_from
 
-Cause = Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
+Cause = Literal["off", "silent", "not_stored", "refused", "not_asked"]
 # A message lists at most this many machines by name.
 MAX_NAMED: Final = 10
 

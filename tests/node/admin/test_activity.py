@@ -65,8 +65,8 @@ async def test_no_node_can_answer_for_another(tmp_path: Path) -> None:
         assert (await a.activity("c")).statistics.messages_sent < 666  # what c says of itself is heard
 
 
-def test_a_report_of_a_later_version_can_be_read() -> None:
-    report = ActivityReport(1, {"messages_sent": 5, "is_strong_leader": 1, "of_later": 7}, {"later": (1, [2])}, {})
+def test_a_report_is_converted_to_statistics() -> None:
+    report = ActivityReport(1, {"messages_sent": 5, "is_strong_leader": 1}, {}, {})
     found = read_report(report)
     assert (found.messages_sent, found.is_strong_leader, found.messages_delivered) == (5, True, 0)
 

@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.control_codec import ActivityReport, AskActivity
+from zmesh.messaging.protocol.control_codec import AskHistory
 
 pytestmark = pytest.mark.computes
 
@@ -174,11 +174,9 @@ async def test_records_that_exceed_one_message_arrive_in_pages(mesh):
 
 
 @simulated
-async def test_a_worker_of_an_earlier_version_is_named_and_not_asked(mesh):
+async def test_a_worker_that_has_not_reported_is_named(mesh):
     a, b = await mesh.pair()
-    node_of(b).plane.dispatcher.register_control(
-        AskActivity, lambda outbox, request: outbox.send_control(ActivityReport(request.request_id, {}, {}, {}))
-    )
+    node_of(b).plane.dispatcher.register_control(AskHistory, lambda _outbox, _request: None)
     await b.serve(work)
     await call(a)
     history = await history_of(a)

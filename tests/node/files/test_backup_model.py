@@ -149,7 +149,7 @@ class MachineModel:
         self.start()
         self.write()
         self.stop(signal.SIGTERM)
-        # The home directories of earlier releases do not store the machine's name.
+        # A home directory need not store the machine's name.
         (self.home / "default" / MACHINE_NAME_FILE).unlink()
         for _ in range(2):
             self.restore(self.back_up())

@@ -91,16 +91,15 @@ async def test_only_an_administrator_reaches_the_dead_letters_of_others(mesh, ac
 
 
 @directed
-async def test_nodes_that_are_silent_off_or_older_are_named(mesh):
+async def test_nodes_that_are_silent_or_off_are_named(mesh):
     a, _ = await with_letters(mesh, [1])
-    silent, old = await mesh.node("silent"), await mesh.node("old")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=7)
+    silent = await mesh.node("silent")
     await asyncio.sleep(1)
     silent.host.pause()
     found, unreached = await ask(a, "list")
-    assert (counts(found), unreached) == ({"b": 1}, {"old": "earlier_version", "silent": "silent"})
+    assert (counts(found), unreached) == ({"b": 1}, {"silent": "silent"})
     await asyncio.sleep(15)
-    assert (await ask(a, "list"))[1] == {"old": "earlier_version", "silent": "off"}
+    assert (await ask(a, "list"))[1] == {"silent": "off"}
     assert (await ask(a, "list", "b"))[1] == {}
     assert "silent" in (await ask(a, "list", "silent"))[1]
 

@@ -66,7 +66,7 @@ def test_observing_does_not_outrank_a_policy_that_this_machine_has_missed(founde
     order = desk.put_policy(guests('may.ask = ["doors"]'), (), 3000, is_observed=True)
     assert (texts_of(order)[0], founder.policy()) == (old, old)
     assert order.number < 2000, "when another machine applied one"
-    assert desk.put_policy(order.text, (), 4000, is_observed=False).text == old, "as earlier versions show it"
+    assert desk.put_policy(order.text, (), 4000, is_observed=False).text == old, "a copied order starts no dry run"
 
 
 # -- the history -------------------------------------------------------------------------------------------------------

@@ -395,7 +395,6 @@ def test_the_status_names_nodes_with_another_policy_and_adds_up_refusals():
         NodePolicy("hub", 7, refusals=(Refusal("phone", "read door", 1), Refusal("phone", "ask map", 2))),
         NodePolicy("lamp", 6, refusals=(Refusal("phone", "read door", 2),)),
         NodePolicy("newer", 8),
-        NodePolicy("old", enforces=False),
     )
     status = PolicyStatus(7, "", False, "hub", 0, nodes)
     assert status.missing == ["lamp", "newer"]

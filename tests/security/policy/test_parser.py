@@ -9,12 +9,9 @@ import pytest
 
 from zmesh.errors import ConfigurationError
 from zmesh.security.policy.parser import (
-    MAX_POLICY_BYTES,
-    NEW_RULE,
     PolicyError,
-    comment_out_new_rules,
     read_policy,
-    restore_new_rules,
+    strip_rule_prefixes,
 )
 from zmesh.security.policy.rules import Act
 from zmesh.security.policy.sentences import ask_policy, parse_sentence
@@ -235,7 +232,7 @@ def test_what_may_be_asked_in_part_is_no_example_of_what_may_not(tmp_path: Path)
     assert problems(text) == [
         (16, "the example 'guests may not ask clean' fails: line 15 says that guests may send to robots")
     ]
-    assert read_policy(text.encode(), is_signed=True).examples == 1  # an earlier version has put it in force
+    assert read_policy(text.encode(), is_signed=True).examples == 1  # A stored policy stays in force.
 
 
 WATCHERS = """screens.may.watch = "a"
@@ -255,19 +252,24 @@ watch = ["d"]"""
 
 @pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
-def test_watch_rules_are_comments_for_earlier_versions(start: bytes, ending: str) -> None:
-    text = start + WATCHERS.replace("\n", ending).encode()
-    signed = comment_out_new_rules(text)
-    assert (restore_new_rules(signed), comment_out_new_rules(signed)) == (text, signed)
-    assert read_policy(signed).grants == read_policy(text).grants
-    assert list(map(str, read_policy(signed.replace(NEW_RULE, b"# ")).grants)) == ["walls may publish to watch"]
+def test_a_stored_policy_with_prefixed_watch_rules_is_read(start: bytes, ending: str) -> None:
+    lines = WATCHERS.split("\n")
+    first = lines.index('may."watch" = [  # a comment')
+    watching = {*range(first, first + 4), len(lines) - 1}
+    prefixed = [f"#[zmesh 0.7+] {line}" if index in watching else line for index, line in enumerate(lines)]
+    stored = start + ending.join(prefixed).encode()
+    text = start + ending.join(lines).encode()
+    assert strip_rule_prefixes(stored) == text
+    assert read_policy(stored).grants == read_policy(text).grants
 
 
-def test_watch_rule_that_earlier_versions_could_not_skip_is_an_error() -> None:
-    assert "its own line" in problems('[everyone]\nmay = { watch = ["a"], publish-to = ["a"] }\n')[0][1]
+def test_watch_rule_may_be_in_an_inline_table() -> None:
+    policy = read_policy(b'[everyone]\nmay = { watch = ["a"], publish-to = ["a"] }\n')
+    assert list(map(str, policy.grants)) == ["everyone may watch a", "everyone may publish to a"]
+
+
+def test_watch_rule_without_a_publisher_is_an_error() -> None:
     assert "nothing to watch" in problems('[everyone]\nmay.watch = ["a"]\n')[0][1]
-    with pytest.raises(PolicyError, match="at most"):
-        comment_out_new_rules(f"{WATCHERS}\n".encode().ljust(MAX_POLICY_BYTES, b"#"))
 
 
 def test_subscribing_includes_watching_but_not_the_reverse() -> None:

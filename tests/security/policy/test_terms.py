@@ -131,7 +131,7 @@ def test_a_delegate_cannot_begin_a_term(machines):
 
 @pytest.mark.parametrize("number", [TERM_SIZE - 1, 2**61, 2**62, 2**63 - 1])
 def test_a_root_that_has_stored_any_number_ends_the_delegation_and_replaces_the_policy(machines, number):
-    """Earlier versions have accepted such a policy."""
+    """A stored file may hold a policy with any number."""
     machines.share()
     give(machines, "laptop")
     signed = sign_policy(order_of(machines, number=number), machines.vault.authority().sign_ruling)

@@ -75,7 +75,7 @@ async def test_ephemeral_machines_neither_vote_nor_hold_a_replica(tmp_path: Path
         assert not any(has_replica(tmp_path / name) for name in ("worker1", "worker2"))
         with pytest.raises(zmesh.UsageError, match="is ephemeral"):
             await server.state.strong_set_voter("worker1", True)
-        record = server.registry.table.nodes["worker1"].record  # leaders of earlier versions go by this
+        record = server.registry.table.nodes["worker1"].record
         assert (record.voter_preference, record.strong) == (VoterPreference.NO_VOTE, StrongPart.NONE)
 
 

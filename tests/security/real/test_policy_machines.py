@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
 
-from perf.harness.servers import node_port
 from tests.security.real.test_revoked import machines
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from tests.tools.programs import Program
-from zmesh import Refused, UsageError
+from zmesh import Refused
 
 EVERYBODY = b"""
 [everyone]
@@ -69,38 +66,6 @@ async def test_a_newer_policy_is_not_replaced_by_an_older_one(tmp_path: Path) ->
         assert (status.number, status.missing) == (newer.number, [])
         assert (await mesh["lamp"].policy_status()).text.encode() == FIRST
         assert (await desk.apply_policy(EVERYBODY)).number > newer.number
-
-
-@pytest.mark.slow
-@in_loop
-async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earlier_version: Path) -> None:
-    async with machines(tmp_path, "desk", "lamp") as mesh:
-        await mesh["lamp"].register_agent(3, ["light"], lambda message: message.payload)
-        home = tmp_path / "old"
-        home.mkdir()
-        join = ["--join", mesh["desk"].invite(), "--name", "old", "--listen", f"tcp://127.0.0.1:{node_port()}"]
-        typed = [sys.executable, "-m", "zmesh.tools.node", "--json", *join]
-        with Program(typed, home=home, more={"PYTHONPATH": str(earlier_version), "ZMESH_PRESET": "lan"}) as old:
-            for node in mesh.nodes.values():
-                await node.registry.wait_for_nodes(3, PATIENCE_S)
-            status = await mesh["desk"].apply_policy(FIRST, timeout_s=PATIENCE_S)
-            assert [node.node_id for node in status.nodes if not node.enforces] == ["old"]
-            assert status.missing == []
-            agent = await mesh["desk"].register_agent(7)
-            there = mesh["desk"].registry.agents
-            await until(lambda: [each for each in there() if each.node_id == "old"], "its agent is known")
-            (echo,) = (each.agent_id for each in there() if each.node_id == "old")
-            assert (await agent.request(echo, b"still here")).payload == b"still here"
-            with pytest.raises(UsageError, match="old runs an older version"):
-                await mesh["desk"].activity("old")
-            while "'agent_id': 3" not in str(await asyncio.to_thread(old.type, "agents")):
-                pass  # until it knows of the lamp's agent
-            for typed_there in ("request 3 hello", "send 3 hello", "publish news hello"):
-                answer = await asyncio.to_thread(old.type, typed_there)
-                assert "not allow old" in str(answer) or not typed_there.startswith("request")
-            members = await asyncio.to_thread(old.type, "members")
-            assert all(name in str(members) for name in ("desk", "lamp", "old"))
-            await until(lambda: mesh["lamp"].statistics().lost_refused >= 2, "the request and the message are refused")
 
 
 @in_loop

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -15,9 +14,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import zmesh
-from perf.harness.servers import node_port
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
-from tests.tools.programs import Program
 from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.network import node_of as node_of_network
 from zmesh.node.network import recorded_incidents_of
@@ -388,21 +385,6 @@ def enrolled_by(join: str, joiner: Keystore, name: str) -> str:
     return enrol(parse_join_string(join), *joiner.to_enrol(name), PATIENCE_S).name
 
 
-def node_of(version: Path, home: Path, *arguments: str) -> Program:
-    """A running node of an earlier version."""
-    home.mkdir()
-    listen = ["--listen", f"tcp://127.0.0.1:{node_port()}"]
-    typed = [sys.executable, "-m", "zmesh.tools.node", "--json", *listen, *arguments]
-    return Program(typed, home=home, more={"PYTHONPATH": str(version), "ZMESH_PRESET": "lan"})
-
-
-async def answers(agent: zmesh.Agent, network: zmesh.AgentNetwork, name: str) -> bytes:
-    """What the echo agent of that node says."""
-    await until(lambda: network.registry.agents(node_id=name), f"the agents of {name} are known")
-    (echo,) = (each.agent_id for each in network.registry.agents(node_id=name))
-    return (await agent.request(echo, b"hi", timeout_s=10.0)).payload
-
-
 @in_loop
 async def test_a_session_key_is_not_used_after_its_reader_is_revoked(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "thief") as mesh:
@@ -437,40 +419,3 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
         await until(lambda: heard[-1].payload == b"at once", "the other member has it")
         with pytest.raises(zmesh.UsageError, match="cannot seal data for 'thief': thief was revoked"):
             await desk.state.put("code", b"1234", readers=["desk", "thief"])
-
-
-@pytest.mark.slow
-@in_loop
-async def test_a_node_of_an_earlier_version_stays_and_continues_with_the_revoked_one(
-    tmp_path: Path, earlier_version: Path
-) -> None:
-    async with machines(tmp_path, "desk", "thief") as mesh:
-        desk, thief = mesh["desk"], mesh["thief"]
-        with node_of(earlier_version, tmp_path / "old", "--join", desk.invite(), "--name", "old"):
-            await asyncio.gather(*(node.registry.wait_for_nodes(3, PATIENCE_S) for node in (desk, thief)))
-            asker, thief_agent = await desk.register_agent(), await thief.register_agent()
-            assert await answers(thief_agent, thief, "old") == b"hi"
-            await desk.revoke("thief")
-            await until(lambda: not sees(desk, "thief"), "it is out")
-            await until(lambda: incidents(thief, "revoked"), "it is told")
-            for _ in range(5):  # both views are told of again and again
-                assert await answers(asker, desk, "old") == b"hi"
-                assert await answers(thief_agent, thief, "old") == b"hi"
-                await asyncio.sleep(0.5)
-                assert not sees(desk, "thief")
-                assert desk.registry.is_alive("old")
-                await until(lambda: sees(desk, "old"), "it is heard")  # a second without the processor makes it suspect
-
-
-@pytest.mark.slow
-@in_loop
-async def test_a_mesh_of_an_earlier_version_takes_todays_node_in(tmp_path: Path, earlier_version: Path) -> None:
-    with node_of(earlier_version, tmp_path / "old", "--name", "old") as founder:
-        join = await asyncio.to_thread(lambda: founder.event("banner")["join"])
-        async with zmesh.AgentNetwork(config(tmp_path / "new", "new", join=join)) as network:
-            agent = await network.register_agent()
-            assert await answers(agent, network, "old") == b"hi"
-            with pytest.raises(zmesh.UsageError, match="node old runs an older version of zmesh"):
-                await agent.send(zmesh.Capability("echo"), b"secret", sealed=True)  # which it could not open
-            result = await asyncio.to_thread(founder.type, "members")
-            assert "new" in str(result)

@@ -270,8 +270,8 @@ async def _result_of(job: ClientJob) -> ToolResult:
 
 def _question_key(status: JobStatus) -> str:
     """The key of the open question. Clients answer each key once, so a question that is asked again gets a new one."""
-    # Workers of earlier versions do not number their questions. For those, the length of ``complaint``, the error about
-    # the last answer, serves as a number that changes when an answer is rejected.
+    # A stored job may have an open question without a number. The length of ``complaint``, the error about the last
+    # answer, then serves as a number that changes when an answer is rejected.
     number = status.question_number or len(status.complaint)
     return f"{status.question_id}.{number}"
 

@@ -26,7 +26,6 @@ from zmesh import (
     NodeActivity,
     NodeInfo,
     NodeStatus,
-    UsageError,
 )
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import MeshStatus, is_builtin, now_ms
@@ -79,7 +78,7 @@ class LiveNode(Struct, frozen=True):
 
     info: NodeInfo
     rates: NodeRates | None
-    # The problems are None if the node was not asked, is silent for no known reason, or runs an earlier version.
+    # The problems are None if the node was not asked, or is silent for no known reason.
     problems: list[Incident] | None = None
     # This is true if the node was asked, and has not answered for ``UNANSWERED_S``.
     is_unanswered: bool = False
@@ -322,9 +321,6 @@ class MeshSampler:
         began = monotonic()
         try:
             activity = await self._network.activity(node_id, NODE_TIMEOUT_S)
-        # The node runs an earlier version, which cannot report its activity.
-        except UsageError:
-            return None
         except NetworkError:
             self._silent_since.setdefault(node_id, began)
             return None

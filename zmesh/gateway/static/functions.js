@@ -123,7 +123,7 @@ export const functionPage = {
     const missing = histories[0]?.missing_nodes.slice(0, 10).join(", ");
     const incomplete =
       missing &&
-      `The numbers may be too low, because these workers are unreachable or run an earlier version: ${missing}.`;
+      `The numbers may be too low, because these workers are unreachable: ${missing}.`;
     writeOrHide(
       $("function-warning"),
       info ? incomplete : "No node currently serves this function, or this token may not call it.",

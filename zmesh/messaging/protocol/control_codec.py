@@ -157,7 +157,7 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     history: Annotated[list[WireNumber], Meta(max_length=MAX_POLICIES)] = []
     # This is the requested policy, in its signed form.
     wanted: bytes = b""
-    # The digest distinguishes two policies with the same number. It is 0 if the sender does not say.
+    # The digest distinguishes two policies with the same number.
     digest: WireNumber = 0
 
 
@@ -210,8 +210,7 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     request_id: WireNumber
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
     # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
-    # It is None if no reset was requested.
-    refusal: _Detail | None = None
+    refusal: _Detail = ""
 
 
 # -- activity, group members, draining, losses and audit searches ------------------------------------------------------
@@ -449,9 +448,6 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
 
 
 # -- statistics of functions and topics --------------------------------------------------------------------------------
-
-# A node announces that it answers ``AskHistory`` by including this key in ``ActivityReport.numbers``.
-SUPPORTS_HISTORY: Final = "supports_history"
 
 
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):

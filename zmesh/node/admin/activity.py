@@ -28,7 +28,6 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import (
     MAX_DETAIL_CHARS,
     MAX_REPORTED,
-    SUPPORTS_HISTORY,
     ActivityReport,
     AskActivity,
     AskLosses,
@@ -114,8 +113,7 @@ class MeshActivity:
         )
 
     def _handle_request(self, reply_to: Outbox, request: AskActivity) -> None:
-        # This extra entry tells the asker that this version also answers ``AskHistory``.
-        numbers = {SUPPORTS_HISTORY: 1}
+        numbers: dict[str, int] = {}
         durations: dict[str, tuple[int, list[int]]] = {}
         for name, value in msgspec.structs.asdict(self._statistics()).items():
             if isinstance(value, Durations):

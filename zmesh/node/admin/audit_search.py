@@ -37,7 +37,6 @@ HEADER_BYTES: Final = 5
 # These texts explain why a machine's result is incomplete. "It" is that machine.
 MORE: Final = "its log has older matching entries too: use --until to see them"
 IS_DISCONNECTED: Final = "it is disconnected, so its log was not searched"
-IS_OUTDATED: Final = "it runs an older version of zmesh that does not support remote audit searches"
 
 
 class AuditSearch:
@@ -122,8 +121,6 @@ class AuditSearch:
             return _findings_of(node_id, *await self._search(query))
         if not self._registry.is_alive(node_id):
             return _findings_of(node_id, (), IS_DISCONNECTED, "off")
-        if not self._registry.table.supports_audit(node_id):
-            return _findings_of(node_id, (), IS_OUTDATED, "earlier_version")
         # The entries arrive newest first.
         entries: list[bytes] = []
 
@@ -208,7 +205,7 @@ def _decoded(entries: Sequence[bytes]) -> Iterator[AuditEntry]:
         try:
             yield decode_entry(data)
         except msgspec.MsgspecError:
-            # The entry has an event that only a later version knows.
+            # One unreadable entry must not hide the others.
             continue
 
 

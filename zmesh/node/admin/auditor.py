@@ -685,10 +685,7 @@ class LogIntegrity:
         signed = sign_log_reset(self._home.identity, machine, ended_logs, reason, self._runtime.wall_ms())
         refusal = await self.witness_client.send_reset(nodes[0], signed, timeout_s)
         if refusal:
-            why = refusal.detail
-            if refusal.cause == "earlier_version":
-                why = "it runs an older version of zmesh: upgrade it"
-            raise Refused(f"{nodes[0]} did not confirm the new audit log: {why}")
+            raise Refused(f"{nodes[0]} did not confirm the new audit log: {refusal.detail}")
         return signed
 
 

@@ -23,13 +23,7 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control_codec import (
-    SUPPORTS_HISTORY,
-    ActivityReport,
-    AskActivity,
-    AskHistory,
-    HistoryReport,
-)
+from zmesh.messaging.protocol.control_codec import AskHistory, HistoryReport
 from zmesh.node.admin.activity import REPORT_BYTES
 from zmesh.registry.registry import Registry
 
@@ -243,7 +237,7 @@ class HistoryCollector:
             future.set_result(None)
 
     async def _keep_polling(self, node_id: str, cursor: _HistoryCursor) -> None:
-        """Keep polling a node until it is no longer listed, or turns out not to support the history.
+        """Keep polling a node until it is no longer listed.
 
         In a large mesh, each pass of the loop is one visit. In a small mesh, ``_poll`` keeps long-polling, so the loop
         repeats only after an error.
@@ -253,9 +247,6 @@ class HistoryCollector:
                 scope: AbstractAsyncContextManager[None]
                 scope = self._visit() if self._is_visited(node_id) else nullcontext()
                 async with scope:
-                    if not await self._is_supported(node_id):
-                        cursor.epoch = 0
-                        break
                     await self._poll(node_id, cursor)
             await asyncio.sleep(self._interval_s(node_id, cursor))
         self._end_first_report(node_id)
@@ -282,15 +273,6 @@ class HistoryCollector:
             self._with_statistics.add(node_id)
         competing = self._with_statistics if node_id in self._with_statistics else self._pollers
         return max(POLL_INTERVAL_S, len(competing) / VISITS_PER_S)
-
-    async def _is_supported(self, node_id: str) -> bool:
-        if node_id == self._runtime.node_id:
-            return True
-        if not self._registry.table.supports_activity(node_id):
-            return False
-        activity = await self._rpc.call(node_id, AskActivity, ActivityReport)
-        # A node announces its support by an extra key among its activity counters.
-        return SUPPORTS_HISTORY in activity.numbers
 
     async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
         """Poll a node for reports; during a visit, only until it has no more. Raises ``NetworkError``."""

@@ -6,8 +6,7 @@ and they fetch its entries. In that way they can list a machine that has never s
 admitted the machine is offline.
 
 ``NodeHome`` gives access to this machine's files, including the stored ``Inventory``. A ``NodeRecord`` is what a node
-announces about itself. Its ``authority`` is set on an issuer. Its ``supports_rulings`` is false for old versions, which
-also cannot answer requests for the inventory.
+announces about itself. Its ``authority`` is set on an issuer.
 """
 
 from __future__ import annotations
@@ -229,12 +228,7 @@ class MeshInventory:
         # Nodes that share a directory of keys on disk are one issuer. Keep one node for each directory, and leave out
         # the directory of this node.
         own_directories = {_directory_of(record) for record in issuers if record.node_id == self._runtime.node_id}
-        # The last record of each directory wins, so the sort prefers nodes whose version supports rulings.
-        found = {
-            _directory_of(record): record
-            for record in sorted(issuers, key=lambda record: record.supports_rulings)
-            if not record.client
-        }
+        found = {_directory_of(record): record for record in issuers if not record.client}
         return [record for directory, record in found.items() if directory not in own_directories]
 
     async def _announce_changes(self, issuers: list[NodeRecord]) -> None:
@@ -258,10 +252,9 @@ class MeshInventory:
 
     def _notify(self, others: list[NodeRecord]) -> None:
         for record in others:
-            if record.supports_rulings:
-                # An issuer that misses the notification asks when it is back.
-                with suppress(NetworkError):
-                    self._rpc.notify(record.node_id, InventoryChanged())
+            # An issuer that misses the notification asks when it is back.
+            with suppress(NetworkError):
+                self._rpc.notify(record.node_id, InventoryChanged())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
         """Fetch and store the entries of an issuer. Return None on success, and otherwise why it has failed."""
@@ -269,10 +262,6 @@ class MeshInventory:
         pages: list[bytes] = []
         # Where the next page starts. The last page sets this to 0.
         first = 0
-        if not record.supports_rulings:
-            return Unreached(
-                name, "earlier_version", "runs an older version that does not report the machines it has admitted"
-            )
         try:
             async with asyncio.timeout(timeout_s):
                 while len(pages) < MAX_PAGES:

@@ -1,7 +1,6 @@
 """Puts the mesh's policy in force on this node, and asks other nodes for their current and past policies.
 
-The authority signs the policy, and ``AccessControl`` decides by it. Nodes of earlier versions enforce no policy, which
-their records show.
+The authority signs the policy, and ``AccessControl`` decides by it.
 
 Besides the *enforced* policy, there may be an *observed* one for a dry run: nodes only count what it would decide
 differently. A ``Refusal`` counts how often one node was denied one action.
@@ -47,7 +46,6 @@ from zmesh.security.policy.rules import Act, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.policy.terms import is_discarded, is_valid
-from zmesh.security.propagation import some_of
 from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh.policy")
@@ -202,19 +200,6 @@ class MeshPolicy:
         """Whether a policy is in force that can refuse requests."""
         return self._access.enforced is not None
 
-    def version_warnings(self) -> list[str]:
-        """A sentence about the nodes that enforce the policy without its ``may.watch`` rules, if there are any."""
-        policies = filter(None, (self._access.enforced, self._access.observed))
-        older = [
-            record.node_id
-            for record in self._registry.records_up()
-            if record.has_policies and not record.supports_watch_rules
-        ]
-        if not older or not any(policy.has_watchers for policy in policies):
-            return []
-        effect = f"watchers can neither run on nor get events from {some_of(older)}"
-        return [f"zmesh before 0.7 ignores may.watch, so {effect}: upgrade zmesh there"]
-
     def explain(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
         """Parse a sentence such as "phone may ask lights", and return it with what the policy decides."""
         policy = self._access.enforced_or_observed
@@ -231,12 +216,11 @@ class MeshPolicy:
         """The present policy, and which nodes have it."""
         own = self._runtime.node_id
         records = [record for record in self._registry.table.present_records() if not record.client]
-        asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
+        asked = [record.node_id for record in records if record.node_id != own]
         nodes = await query_each(self._fetch_status, asked, self._runtime.with_min_wait(REPORT_TIMEOUT_S), NodePolicy)
         if any(record.node_id == own for record in records):
             # This node's status is read last, because its policy may have changed during the wait.
             nodes.append(self._own_status())
-        nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
         nodes.sort(key=lambda node: node.node_id)
         order = self._order
         if order is None:
@@ -248,7 +232,7 @@ class MeshPolicy:
         )
 
     async def wait_until_everywhere(self, number: int, timeout_s: float) -> PolicyStatus:
-        """Wait until this policy is in force on all nodes that enforce policies, for ``timeout_s`` at most.
+        """Wait until this policy is in force on all nodes, for ``timeout_s`` at most.
 
         While this node is still parsing a large policy, the wait continues past the timeout. Otherwise the result would
         describe the previous policy.
@@ -271,8 +255,7 @@ class MeshPolicy:
             return NodePolicy(node_id)
         lists = zip(REFUSAL_KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
         refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
-        # A digest of 0 means that the node has reported none.
-        differs = report.number != self.number or report.digest not in (0, self._digest)
+        differs = report.number != self.number or report.digest != self._digest
         return NodePolicy(node_id, report.number, refusals=tuple(refusals), differs=differs)
 
     async def _request_report(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
@@ -304,7 +287,7 @@ class MeshPolicy:
     async def _policy_numbers_by_node(self) -> dict[str, Sequence[int]]:
         """Ask the other machines which past policies they have. Nodes that do not answer are left out."""
         own = self._runtime.node_id
-        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        records = [record for record in self._registry.records_up() if not record.client]
         # The nodes of a machine share their history, so only one of them is asked.
         nodes = {machine_of(record.node_id): record.node_id for record in records}
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
@@ -344,7 +327,9 @@ class MeshPolicy:
         with suppress(NetworkError):
             numbers, wanted = await in_thread(read)
             if reply_to.closed is None:
-                reply_to.append_control(PolicyReport(request.request_id, self.number, history=numbers, wanted=wanted))
+                reply_to.append_control(
+                    PolicyReport(request.request_id, self.number, history=numbers, wanted=wanted, digest=self._digest)
+                )
 
     def _may_see_refusals(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
@@ -372,7 +357,7 @@ class MeshPolicy:
         machine = machine_of(own)
         successors = []
         for record in self._registry.records_up():
-            if not record.has_policies or record.client or record.node_id == own:
+            if record.client or record.node_id == own:
                 continue
             is_remote = machine_of(record.node_id) != machine
             if not is_remote or self._may_see_refusals(record.node_id, order):

@@ -42,7 +42,6 @@ MIN_WAIT_PER_NODE_S: Final = 2.0
 # These texts tell the user why a node was not reached.
 OFFLINE_DETAIL: Final = "offline or unreachable: will be updated when it reconnects"
 NOT_STORED_DETAIL: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
-OLD_VERSION_DETAIL: Final = "runs an older version that ignores the change: upgrade it"
 
 
 class PropagationCheck:
@@ -80,15 +79,10 @@ class PropagationCheck:
         self._answering: dict[Outbox, list[int]] = {}
         plane.dispatcher.register_control(AskRulings, self._handle_request)
 
-    async def wait(
-        self, timeout_s: float, *, concerns: Callable[[str], bool] = lambda machine: True, ignored: str = ""
-    ) -> Reach:
+    async def wait(self, timeout_s: float, *, concerns: Callable[[str], bool] = lambda machine: True) -> Reach:
         """Wait until all nodes have this machine's decisions in force and on their disks, for ``timeout_s`` at most.
 
         ``concerns`` takes a machine's name, and returns whether to wait for that machine.
-
-        Older versions of zmesh store some kinds of decisions without applying them. For such a decision, ``ignored``
-        tells the user what an old node does instead, as in "still lists the machine, and accepts its certificate".
         """
         own = self._runtime.node_id
         records = self._nodes_to_ask(concerns)
@@ -107,7 +101,7 @@ class PropagationCheck:
 
         async def confirm(record: NodeRecord) -> Unreached | None:
             wait_s = max(until - self._runtime.clock(), min_wait_s)
-            return await self._confirm(record, wait_s, timeout_s, ignored)
+            return await self._confirm(record, wait_s, timeout_s)
 
         # If many nodes in a row time out, ``query_each`` skips some of the others. The lambda gives their results.
         failures = await query_each(
@@ -162,21 +156,12 @@ class PropagationCheck:
                 return
             await asyncio.sleep(FIRST_POLL_S)
 
-    async def _confirm(
-        self, record: NodeRecord, wait_s: float, timeout_s: float, old_behaviour: str
-    ) -> Unreached | None:
+    async def _confirm(self, record: NodeRecord, wait_s: float, timeout_s: float) -> Unreached | None:
         """Poll a node for up to ``wait_s``. Return None once it has stored the rulings, or else the reason why not.
 
-        ``timeout_s`` is the user's timeout, and appears only in the message. ``old_behaviour`` is the text that
-        ``wait`` takes as ``ignored``.
+        ``timeout_s`` is the user's timeout, and appears only in the message.
         """
         name = record.node_id
-        # There are two kinds of old nodes. One without ``has_policies`` cannot confirm any decision. One that only
-        # lacks ``supports_rulings`` (before zmesh 0.4) stores decisions, but does not apply all kinds.
-        if not record.has_policies:
-            return Unreached(name, "earlier_version", OLD_VERSION_DETAIL)
-        if old_behaviour and not record.supports_rulings:
-            return Unreached(name, "earlier_version", f"runs an older version that {old_behaviour}: upgrade it")
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
@@ -196,10 +181,6 @@ class PropagationCheck:
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:
             return await self._own_report()
-        if not record.supports_rulings:
-            # An earlier version has the digest in its heartbeats, and says nothing about its disk.
-            digest = self._control.rulings_digest(record.node_id)
-            return RulingsReport(request_id=0, digest=digest, stored=digest)
         try:
             return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
         except NetworkError:  # The node has restarted, or is gone.

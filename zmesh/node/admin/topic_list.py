@@ -82,8 +82,6 @@ class TopicList:
         name = record.node_id
         if name == self._runtime.node_id:
             entries.extend(self._entries_for(name, pattern))
-        elif not record.supports_observers:
-            return Unreached(name, "earlier_version", "runs an older version that does not report its topics")
         else:
             try:
                 async with asyncio.timeout(timeout_s):

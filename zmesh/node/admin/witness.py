@@ -6,7 +6,7 @@ rewritten contradicts these *checkpoints*, until an administrator signs a *reset
 checkpoint or a reset as signed bytes.
 
 The nodes of a machine share one log. One has the machine's name, such as "web", and the names of the others begin with
-"web/". Nodes whose record lacks ``has_policies`` run an earlier version of zmesh, and cannot be witnesses.
+"web/".
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class WitnessClient:
         Nodes on other machines are preferred. Among those, ephemeral machines come last, because their signatures
         vanish with them. A hash breaks ties, so the choice stays the same while the chosen nodes are up.
         """
-        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        records = [record for record in self._registry.records_up() if not record.client]
         machine = next((record.machine for record in records if record.node_id == self._runtime.node_id), "")
 
         def rank(name: str) -> bytes:
@@ -131,7 +131,7 @@ class WitnessClient:
 
     def possible_witnesses(self) -> list[str]:
         """The other nodes that are up and can be witnesses."""
-        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        records = [record for record in self._registry.records_up() if not record.client]
         return [record.node_id for record in records if record.node_id != self._runtime.node_id]
 
     async def fetch_checkpoints(
@@ -147,7 +147,6 @@ class WitnessClient:
         # Send this machine's reset along, so that a witness that has missed it forgets the logs that it ended.
         own_reset = await self._own_reset()
         proof = b"" if own_reset is None else own_reset.proof
-        ended = () if own_reset is None else own_reset.reset.ended
         reports = await query_each(
             lambda name: self._ask(name, lambda request_id: AskCheckpoints(request_id, node_id, proof)),
             names,
@@ -156,19 +155,14 @@ class WitnessClient:
         )
         found = []
         for report in filter(None, reports):
-            # A witness that has processed the reset sets ``refusal`` to a string. Earlier versions ignore the reset, so
-            # their checkpoints of ended logs are dropped here.
-            knows_resets = report.refusal is not None
-            for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log):
-                if knows_resets or checkpoint.log not in ended:
-                    found.append(checkpoint)
+            found += [checkpoint for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log)]
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
     async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
         """Notify a node of the reset of a log. Returns None if it has accepted that.
 
         A reset has no message of its own: it travels in the field ``beginning`` of an ``AskCheckpoints``. The answer's
-        ``refusal`` is "" for success, the reason for a refusal, or None from a version that ignores that field.
+        ``refusal`` is "" for success, or else the reason.
         """
         machine = signed.reset.machine
         report = await self._ask(
@@ -176,12 +170,6 @@ class WitnessClient:
         )
         if report is None:
             return Unreached(node_id, "silent", "it did not answer")
-        if report.refusal is None:
-            return Unreached(
-                node_id,
-                "earlier_version",
-                "it runs an older version of zmesh, so it will report the new audit log as modified once",
-            )
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
     async def _own_reset(self) -> SignedLogReset | None:
@@ -279,7 +267,7 @@ class Witness:
                 logs = await self._load_signed_logs(self._files)
                 proofs = self._countersign(logs, node_id, self._registry.table.fingerprint_of(node_id), end)
         if reply_to.closed is None:
-            reply_to.append_control(CheckpointReport(request.request_id, proofs, refusal=None))
+            reply_to.append_control(CheckpointReport(request.request_id, proofs))
 
     def _countersign(self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd) -> list[bytes]:
         """Sign the end of another node's log, and return the proofs with which to answer.
@@ -336,7 +324,7 @@ class Witness:
     async def _send_checkpoints(self, reply_to: Outbox, request: AskCheckpoints) -> None:
         """Apply the request's reset, if it has one. Then answer with the signatures made for ``request.node_id``."""
         reset_proof = request.beginning
-        refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
+        refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else ""
         proofs: list[bytes] = []
         if self._files is not None:
             async with self._signing:

@@ -40,7 +40,6 @@ from zmesh.security.propagation import Cause, Unreached
 # One listing has at most this many dead letters, however large the mesh is. Each node gets an equal share.
 MAX_LISTED: Final = 10_000
 PART_BYTES: Final = INLINE_BYTES - 64  # Each part of an answer is one record.
-EARLIER_VERSION_DETAIL: Final = "runs an older version: run the command on that machine, without --everywhere"
 TRUNCATED_DETAIL: Final = (
     f"only its oldest dead letters are listed: up to {MAX_LETTERS:,} with --node, and all on its machine"
 )
@@ -139,8 +138,6 @@ class MeshDeadLetters:
         name = record.node_id
         if name == self._runtime.node_id:
             return await self._act_on_journals(name, request)
-        if not record.supports_dead_letter_queries:
-            return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
 
         def make_request(request_id: int) -> AskDeadLetters:

@@ -45,7 +45,7 @@ from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
 from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
 from zmesh.security.policy.history import changes_among
-from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, comment_out_new_rules, read_policy
+from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.rules import Policy
 from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, SignedPolicy, sign_policy
 from zmesh.security.policy.terms import TERM_SIZE, current_term, is_valid, position_of, term_of, term_starts
@@ -112,16 +112,6 @@ class Outcome(Struct, frozen=True):
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
         # Do not wait for a machine that the ruling makes a plain member, because it may never be notified.
         return first.standing is not Standing.MEMBER or machine != first.name
-
-    def ignored(self) -> str:
-        """Describe what a node of an earlier version does instead of obeying the change. Returns "" if it obeys."""
-        if release_in(self.rulings[0]) is not None:
-            return "still lists the machine, and accepts its certificate"
-        amendment = amendment_in(self.rulings[0])
-        if amendment is None:
-            return ""
-        is_roles = amendment.kind is AmendmentKind.ROLES
-        return "uses the roles in the machine's certificate" if is_roles else "still accepts the invitation"
 
 
 class _Member(Struct, frozen=True):
@@ -378,18 +368,7 @@ class Administration:
             if invitation.id in used or may_have_used:
                 known.append(invitation)
 
-        other_cas = [
-            delegation.name for delegation in ca_rulings(self._rulings) if delegation.name not in self._own_names
-        ]
-        outcome = self._withdraw(known, now_ms)
-        if other_cas and not used:
-            warning = (
-                f"the invitation that the revoked machine joined with is not known here. If {' or '.join(other_cas)} "
-                "issued a multi-use invitation and runs an older version of zmesh, that invitation still admits "
-                "machines until it expires"
-            )
-            return replace(outcome, warnings=(warning,))
-        return outcome
+        return self._withdraw(known, now_ms)
 
     def _inventory_records(self, now_ms: int) -> InventoryRecords:
         return self._inventory._records(now_ms) if self._inventory is not None else InventoryRecords()
@@ -420,8 +399,7 @@ class Administration:
         records = self._inventory_records(now_ms)
         warnings = self._warnings_about_rejoining(name, subject, roles, records, now_ms)
 
-        # An ephemeral machine is recognized by a mark among its roles. A CA of an earlier version copies these roles
-        # into the next certificate, so they must include that mark.
+        # The stored roles replace those of the certificate, so they include the mark of an ephemeral machine too.
         is_marked = any(entry.holder == subject and is_ephemeral(entry.certificate) for entry in records.machines)
         stored = with_ephemeral_mark(roles) if is_marked else tuple(roles)
         ruling = self._writer.issue_amendment(Amendment.setting_roles(subject, stored), f"{name}/roles", now_ms)
@@ -461,7 +439,7 @@ class Administration:
                     Amendment.setting_roles(member.machine.holder, roles), f"{name}/roles", now_ms
                 )
             )
-        # An earlier version may have ended this machine's last delegation, without voiding its policies.
+        # A stored ruling may have ended this machine's last delegation without a term that voids its policies.
         policy = None
         if not self._rulings.is_authority(member.machine) and self._policies.may_have_live_policies(member.machine):
             policy = self._policies.void_policies_of(member.machine, now_ms)
@@ -566,17 +544,16 @@ class Administration:
         return self._policies.enforce(checked_text, now_ms)
 
     def _text_to_sign(self, text: bytes | str, present: Collection[str], now_ms: int) -> bytes:
-        """Validate a user's policy, and convert it to a form that nodes of all versions can parse."""
+        """Validate a user's policy, and return its bytes."""
         # Keep invalid characters, so that the parser reports them.
         data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
         if not isinstance(data, bytes | bytearray):
             raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(data).__name__}")
-        # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
+        # A text that was copied from an order may end with the comment that would start a dry run.
         main_text, _ = split_text(data)
-        if not main_text:
-            return main_text
-        self._check_named_machines(read_policy(main_text), present, now_ms)
-        return comment_out_new_rules(main_text)
+        if main_text:
+            self._check_named_machines(read_policy(main_text), present, now_ms)
+        return main_text
 
     def carry_over_policy(self) -> PolicyOrder | None:
         """Internal. Sign this machine's last policy again if the root CA had missed it when it began a new term.
@@ -714,7 +691,7 @@ class _PolicySequence:
 
     def enforce(self, text: bytes, now_ms: int) -> PolicyOrder:
         """Replace the enforced policy. An empty text removes it."""
-        # Normally, ``lowest`` is in the begun term. But older versions know no terms, so their policy may have any
+        # Normally, ``lowest`` is in the begun term. But a stored policy that was signed without terms may have any
         # number: one in a later term, or even ``MAX_NUMBER``, after which the numbers wrap (see ``terms.outranks``).
         lowest = _number_after(self._rulings.policy) % (MAX_NUMBER + 1)
         begun_term = current_term(self._rulings.book())
@@ -740,8 +717,7 @@ class _PolicySequence:
 
     def _text_to_keep_enforcing(self, current: SignedPolicy, book: RulingBook) -> bytes:
         """Return the text that stays in force during a dry run, or b"" if there is none. Raises ``UsageError``."""
-        enforced, _ = texts_of(current.order)
-        in_force = comment_out_new_rules(enforced)
+        in_force, _ = texts_of(current.order)
         if in_force and current.signer is not None and not is_valid(current, book):
             raise UsageError(
                 f"the policy on this machine was signed by {self._rulings.name_of(current.signer)}, whose delegation "
@@ -814,7 +790,7 @@ class _PolicySequence:
             was_missed = term_of(order.number) < term and position_of(order.number) > position
             if was_missed:
                 number = term * TERM_SIZE + position_of(order.number)
-                return self._writer.write_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
+                return self._writer.write_policy(replace(order, number=number))
         return None
 
     def _own_changes(self) -> list[PolicyOrder]:

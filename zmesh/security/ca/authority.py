@@ -167,7 +167,7 @@ class AuthorityRecords(StoredRecord, dict=True):
     def inventory_changes(self) -> list[InventoryRecords]:
         """The changes since the file was read, which are stored in the inventory.
 
-        They cannot go into the ledger, because earlier versions refuse a ledger with new fields.
+        The format of the ledger has no fields for them.
         """
         return []
 
@@ -572,7 +572,7 @@ class Authority(HoldsSecrets):
         return any(machine.holder == holder and label in machine.invitations for machine in machines)
 
     def end_invitation(self, label: str, now_ms: int) -> None:
-        """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
+        """Let an invitation of this machine expire now, so that it stays void if its withdrawal is evicted."""
         with self._store.transaction(now_ms) as records:
             for invitation_id, invitation in records.invitations.items():
                 if label_of(invitation_id) == label:

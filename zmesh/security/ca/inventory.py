@@ -2,7 +2,7 @@
 
 No single file has the whole inventory. ``Inventory`` merges four sources: the inventory file, the *ledger* (this
 machine's record of what it has issued as a CA), the certificates of known members, and the *rulings* (the CAs' signed
-decisions). A directory from an earlier version has no inventory file, and is listed from the other three.
+decisions). A directory that has no inventory file is listed from the other three.
 
 A *forgotten* machine is removed from the inventory, and its name is *released* for other machines to use. A *revoked*
 machine stays listed. An entry's ``holder`` is the hash of the machine's public keys.
@@ -96,7 +96,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     by: str
     """The machine that created the invitation. No other machine accepts it."""
     made_ms: int
-    """When the invitation was created, in milliseconds since the epoch, or 0 if an earlier version created it."""
+    """When the invitation was created, in milliseconds since the epoch, or 0 if that was not recorded."""
     expires_ms: int
     """When the invitation expires, in milliseconds since the epoch."""
     roles: tuple[str, ...]
@@ -106,7 +106,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     used_by: tuple[str, ...]
     """The machines that have joined with the invitation."""
     has_unknown_users: bool
-    """Whether ``used_by`` may be incomplete, because earlier versions remembered only the last machine."""
+    """Whether ``used_by`` may be incomplete, because not every use of the invitation was recorded."""
     is_withdrawn: bool
     """Whether the invitation was withdrawn.
 
@@ -439,7 +439,7 @@ class Inventory:
 def _has_unknown_users(invitation: InvitationEntry, known_users: int) -> bool:
     allowed_uses = invitation.machines
     if not allowed_uses:
-        # An earlier version did not store that number, so any use may have gone unrecorded.
+        # An entry that comes only from the ledger lacks that number, so any use may have gone unrecorded.
         return invitation.is_used
     return known_users < allowed_uses - invitation.left
 
@@ -496,7 +496,7 @@ def _parties_of(signed: SignedPolicy | None) -> tuple[Party, ...]:
     texts = texts_of(signed.order) if signed is not None else ()
     parties: list[Party] = []
     for text in filter(None, texts):
-        # A later version may have signed a policy that this one cannot parse.
+        # A signed policy that cannot be parsed is reported where it is installed.
         with suppress(PolicyError):
             parties += read_policy(text, is_signed=True).parties.values()
     return tuple(parties)

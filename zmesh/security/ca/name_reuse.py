@@ -55,7 +55,7 @@ class NameReuse(NameRules):
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
         """Prepare to give the name to ``holder``: sign a release if another machine may have a certificate for it."""
         # Here ``holder`` is the new machine. A release is needed in two cases. An ephemeral machine with other keys may
-        # still have a certificate for the name. Or an earlier release exists: if it is dated ahead of this clock, it
+        # still have a certificate for the name. Or the name has a release: if that is dated ahead of this clock, it
         # would cancel the new certificate, so it is replaced by one that exempts ``holder``.
         if self._authority.was_ephemeral(name, holder) or self._rulings.release_of(name, holder, 0) is not None:
             entries = self._authority.inventory_records().machines

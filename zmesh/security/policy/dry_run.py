@@ -1,8 +1,7 @@
 """Dry runs: an observed policy is encoded as the last comment in the text of the policy in force.
 
 In a dry run, nodes *observe* a new policy: they count where it would decide differently, but keep enforcing the old
-one. The CA signs both in one ``PolicyOrder``, which has only one text. A version without dry runs ignores the comment,
-so nodes of every version enforce the same policy, and store and pass on both (docs/spec/04-trust.md).
+one. The CA signs both in one ``PolicyOrder``, which has only one text. docs/spec/04-trust.md specifies the comment.
 
 The comment holds a compressed diff, which is a list of *pieces*. For example, ``[(0, 5), line, (6, 9)]`` stands for the
 nine lines of the enforced policy, with the sixth replaced by ``line``.
@@ -17,7 +16,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyProblem, restore_new_rules
+from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyProblem, strip_rule_prefixes
 from zmesh.security.policy.signed import PolicyOrder
 
 MARK: Final = b"\n# zmesh observes another policy beside this one: "
@@ -32,13 +31,11 @@ _decode_pieces = msgspec.msgpack.Decoder(list[Piece]).decode
 
 def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
     """The text of the policy that an order puts in force, and of the one that it observes; b"" for none."""
-    # Rules that earlier versions cannot parse are signed as comments, which ``restore_new_rules`` turns back into
-    # rules.
     if order.is_observed:
         # No policy is enforced during this dry run, so the order's whole text is the observed policy.
-        return b"", restore_new_rules(order.text)
+        return b"", strip_rule_prefixes(order.text)
     in_force, observed = split_text(order.text)
-    return restore_new_rules(in_force), restore_new_rules(observed)
+    return strip_rule_prefixes(in_force), strip_rule_prefixes(observed)
 
 
 def split_text(text: bytes) -> tuple[bytes, bytes]:

@@ -120,7 +120,7 @@ class NodePolicy(Struct, frozen=True):
     number: int = 0
     """The number of the policy that the node enforces, or 0 if it has none or does not respond."""
     enforces: bool = True
-    """Whether the node supports policies. A node of an earlier version allows everything."""
+    """Always true."""
     refusals: tuple[Refusal, ...] = ()
     """What the node has refused under this policy, most frequent first. Only administrators see the entries."""
     differs: bool = False
@@ -153,7 +153,7 @@ class PolicyStatus(Struct, frozen=True):
     @property
     def missing(self) -> list[str]:
         """The nodes where this policy is not in force: they have another policy or none, or do not respond."""
-        return [node.node_id for node in self.nodes if node.enforces and (node.differs or node.number != self.number)]
+        return [node.node_id for node in self.nodes if node.differs or node.number != self.number]
 
     @property
     def refusals(self) -> list[Refusal]:
@@ -903,9 +903,8 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
     other = other_lines_for(policy, act, target) if policy is not None else ""
     needs = f"in addition to {other}, it needs" if other else "it needs"
     what = _describe_act(act, shown or target)
-    # Older nodes do not understand ``may.watch``. So advise it only if the policy already uses it, and otherwise advise
-    # the wider right to subscribe. A policy that uses it needs SUBSCRIBE only for queue groups, and for
-    # ``BLOCK``, which ``explain_subscription`` explains.
+    # Advise the narrower ``may.watch`` only if the policy already distinguishes it from the right to subscribe. Such a
+    # policy needs SUBSCRIBE only for queue groups, and for ``BLOCK``, which ``explain_subscription`` explains.
     has_watchers = policy is not None and policy.has_watchers
     if act is Act.SUBSCRIBE and has_watchers:
         what += " in a queue group"
@@ -954,8 +953,7 @@ class EmptyDirectory:
 def name_in_policy(node_id: str, certificate: bytes) -> str:
     """The name by which a policy can grant rights to a node. It is empty on an ephemeral machine.
 
-    The CA gives such a machine no name that the policy mentions. However, that CA may have had an older policy, or may
-    run an earlier version.
+    The CA gives such a machine no name that the policy mentions. However, that CA may have had an older policy.
     """
     return "" if is_ephemeral(certificate) else node_id
 

@@ -53,10 +53,10 @@ from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
 MAX_POLICY_BYTES: Final = 256 * 1024
 # At most this many problems are reported at once.
 MAX_PROBLEMS: Final = 20
-# In a signed policy, this prefix turns a line into a comment for earlier versions: see ``comment_out_new_rules``.
-NEW_RULE: Final = b"#[zmesh 0.7+] "
+# A stored policy may have this prefix on each line of a ``may.watch`` rule. It is signed, so it cannot be converted.
+RULE_PREFIX: Final = b"#[zmesh 0.7+] "
 # This matches the prefix, also if it is repeated, at the start of a line.
-_NEW_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(NEW_RULE))
+_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(RULE_PREFIX))
 
 
 @exported_from("zmesh.security")
@@ -116,23 +116,9 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 # -- bytes and lines ---------------------------------------------------------------------------------------------------
 
 
-def comment_out_new_rules(data: bytes) -> bytes:
-    """The text to sign for a valid policy, with each ``may.watch`` as a comment. Raises ``PolicyError``.
-
-    A node before version 0.7 cannot parse that rule. It would keep its previous policy, and have none at all after a
-    restart. Without the rule, it enforces everything else, and grants less than the policy does.
-    """
-    statements = _scan(_decode(data, "policy.toml")).statements
-    numbers = {number for path, span in statements.items() if path[1:] == ("may", "watch") for number in span}
-    lines = restore_new_rules(data).splitlines(keepends=True)
-    commented = b"".join(NEW_RULE + line if number in numbers else line for number, line in enumerate(lines, 1))
-    _decode(commented, "policy.toml")  # This checks the new size.
-    return commented
-
-
-def restore_new_rules(data: bytes) -> bytes:
-    """The inverse of ``comment_out_new_rules``."""
-    return _NEW_RULE_PREFIXES.sub(b"", data) if NEW_RULE in data else data
+def strip_rule_prefixes(data: bytes) -> bytes:
+    """Return the text of a policy without the ``RULE_PREFIX`` of any line."""
+    return _RULE_PREFIXES.sub(b"", data) if RULE_PREFIX in data else data
 
 
 def _decode(data: bytes, file: str) -> str:
@@ -141,7 +127,7 @@ def _decode(data: bytes, file: str) -> str:
         raise PolicyError(file, [PolicyProblem(0, reason)])
     if data.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in data:
         raise PolicyError(file, [PolicyProblem(0, "the file is not UTF-8, but probably UTF-16: save it as UTF-8")])
-    data = restore_new_rules(data)
+    data = strip_rule_prefixes(data)
     try:
         text = decode_text(data)
     except UnicodeDecodeError as error:
@@ -230,7 +216,6 @@ class _LineFinder:
 
     def __init__(self, text: str) -> None:
         self.lines: dict[KeyPath, int] = {}
-        self.statements: dict[KeyPath, range] = {}  # all lines of each key and its value
         self._tokens = _tokenize(text)
 
     def read_all(self) -> None:
@@ -242,10 +227,7 @@ class _LineFinder:
             elif token.text == "=":
                 for end in range(1, len(dotted_key) + 1):
                     self.lines.setdefault((*table, *dotted_key[:end]), token.line)
-                path = (*table, *dotted_key)
-                last_line = self._read_value(path)
-                if dotted_key and last_line is not None:
-                    self.statements[path] = range(self.lines[path], last_line + 1)
+                self._read_value((*table, *dotted_key))
                 dotted_key = []
             elif token.kind == "newline" and dotted_key:
                 # A key without a value is a table's header.
@@ -253,13 +235,13 @@ class _LineFinder:
                 self.lines.setdefault(table, token.line)
                 dotted_key = []
 
-    def _read_value(self, path: KeyPath) -> int | None:
-        """Consume the tokens of a value, and record its items. Returns its last line, or None if it never ends."""
+    def _read_value(self, path: KeyPath) -> None:
+        """Consume the tokens of a value, and record its items."""
         open_brackets = 0
         item_index = 0
         for token in self._tokens:
             if token.kind == "newline" and not open_brackets:
-                return token.line
+                return
             if token.kind in ("text", "multiline", "word"):
                 self.lines.setdefault((*path, str(item_index)), token.line)
                 item_index += 1
@@ -267,7 +249,6 @@ class _LineFinder:
                 open_brackets += 1
             elif token.text in ("]", "}"):
                 open_brackets -= 1
-        return None
 
 
 def _plain_key(token: str) -> str:
@@ -470,10 +451,6 @@ class _Reader:
                 self._grant_everything(party, at, value)
             elif key not in KEYS:
                 self._report(at, _unknown(written, [*KEYS, "do"], "", "may."))
-            elif key == "watch" and at not in self._lines:
-                # A key without a recorded line is in an inline table. ``comment_out_new_rules`` could not comment it
-                # out there without the other rules on that line.
-                self._report(at, 'may.watch cannot be inside { }: give each rule its own line: may.watch = ["..."]')
             elif key == "administer":
                 self._grant_administration(party, at, value)
             else:

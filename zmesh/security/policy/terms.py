@@ -25,8 +25,8 @@ from zmesh.security.policy.signed import SignedPolicy
 from zmesh.security.protocol.amendments import AmendmentKind, amendment_in
 from zmesh.security.protocol.rulings import MAX_DELEGATE_NUMBER, KeyNames, RulingBook
 
-# Older versions of zmesh number their policies without terms. A term is large enough for any time in milliseconds, so
-# those policies fall into term 0. The numbers of the first 512 terms are below 2^53, so they are exact in JSON.
+# A stored policy may be numbered by its time alone. A term is large enough for any time in milliseconds, so such a
+# policy falls into term 0. The numbers of the first 512 terms are below 2^53, so they are exact in JSON.
 TERM_SIZE: Final = 1 << 44
 
 
@@ -97,7 +97,7 @@ def outranks(policy: SignedPolicy, current: SignedPolicy, book: RulingBook) -> b
     """Whether a valid policy replaces the current one."""
     if policy.rank() > current.rank():
         return True
-    # A lower number wins in one case. Up to zmesh 0.6, the root CA ended a delegation without beginning a term, so a
+    # A lower number wins in one case. A stored ruling may have ended a delegation without beginning a term, so a
     # former delegate's policy may still have the highest number. Any policy that was signed after the delegation ended
     # replaces it. A dry run or an empty policy does not, because that would lift restrictions that its signer has never
     # seen.

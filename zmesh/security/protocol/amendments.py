@@ -1,10 +1,9 @@
-"""Amendments: newer kinds of CA decisions, stored in the format of the older ones (docs/spec/04-trust.md, section 8).
+"""Amendments: further kinds of CA decisions, stored in the format of a ruling (docs/spec/04-trust.md, section 8).
 
 A ``Ruling`` is a signed decision of a certificate authority (CA). A plain ruling revokes a machine, reinstates it, or
 gives it a *delegation*: the right to act as a CA too. An *amendment* decides something else, such as a machine's roles.
 
-Nodes of earlier versions do not know amendments, but must store them and pass them on. So an amendment is made to look
-like the reinstatement of a machine that does not exist:
+An amendment is encoded like the reinstatement of a machine that does not exist:
 
     field of Ruling   in a reinstatement             in an amendment
     standing          MEMBER                         MEMBER
@@ -97,7 +96,7 @@ _decode_release = msgspec.msgpack.Decoder(NameRelease).decode
 
 
 def is_amendment(ruling: Ruling) -> bool:
-    """Whether a ruling is an amendment, perhaps of a kind that only a later version knows."""
+    """Whether a ruling is an amendment, even one whose content cannot be parsed."""
     return ruling.standing is Standing.MEMBER and bool(ruling.certificate)
 
 
