@@ -81,6 +81,8 @@ class IncidentKind(enum.StrEnum):
     """This node has no Unix socket, so other nodes on the same machine must connect to it over TCP."""
     NO_TLS = "no_tls"
     """This node has no certificate for TLS, and gets messages over ZeroMQ."""
+    WRONG_VERSION = "wrong_version"
+    """A machine of the mesh runs another version of zmesh, so this node does not talk to it."""
     REFUSED_BY_PEER = "refused_by_peer"
     """Another node rejected this node's handshake."""
     REFUSED_KEY = "refused_key"
@@ -305,8 +307,6 @@ class IncidentKind(enum.StrEnum):
     """The stored Raft term and vote were damaged, and were restored from a redundant copy."""
 
     # Protocol errors by a peer (also used in ``ProtocolViolation``)
-    WRONG_VERSION = "wrong_version"
-    """A peer uses another version of the protocol."""
     OVERSIZE_FRAME = "oversize_frame"
     """A control frame is larger than allowed."""
     OVERSIZE_MESSAGE = "oversize_message"

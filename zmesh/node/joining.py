@@ -25,6 +25,7 @@ JOIN_TIMEOUT_S: Final = 3.0
 PROOFS_OF_ANSWER: Final = (
     IncidentKind.NOT_DIALLED,
     IncidentKind.REFUSED_BY_PEER,
+    IncidentKind.WRONG_VERSION,
     IncidentKind.REFUSED_CERTIFICATE,
     IncidentKind.FOREIGN_MESH,
     IncidentKind.MALFORMED_FRAME,

@@ -25,10 +25,11 @@ from tests.node.control.mesh import (
 )
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, contact_of
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.node.control import admission, membership
 from zmesh.node.control.admission import addresses_of_same_machine
 from zmesh.node.control.connections import client_socket
-from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_handshake, encode_handshake, encode_membership
+from zmesh.registry.protocol.codec import decode_handshake, encode_handshake, encode_membership
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import Heartbeat, Proposal, ViewNotice
 from zmesh.security import Identity, NodeKeys, Verifier
@@ -75,7 +76,7 @@ def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Itera
 def hello_of(identity: Identity, node: Node) -> HandshakeRequest:
     nobodys = node_port()  # the node is announced there, and is not
     contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=nobodys)
-    return HandshakeRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
+    return HandshakeRequest((PROTOCOL_VERSION,), identity.mesh_id, identity.certificate, contact)
 
 
 def answer_to(hello: HandshakeRequest, identity: Identity, node: Node) -> object:
@@ -295,8 +296,7 @@ def test_bad_certificates_are_refused(pair: tuple[Node, Node], mesh: Mesh, tmp_p
     assert rejection_of(replace(hello, certificate=b"\x90"), good, a) == "malformed"
     assert rejection_of(hello, replace(mesh.identity("z"), node_id="x"), a) == "wrong_key"  # somebody else's
     assert rejection_of(replace(hello, contact=replace(hello.contact, node_id="b")), good, a) == "wrong_name"
-    assert rejection_of(replace(hello, versions=(1, 3)), good, a) == "version"
-    assert a.plane.statistics().incidents == {"refused_introduction": 8}
+    assert a.plane.statistics().incidents == {"refused_introduction": 7}
     assert len(a.incidents()) == 1  # all from one address
 
 

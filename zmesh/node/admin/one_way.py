@@ -11,17 +11,24 @@ from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.errors import KeystoreError
 from zmesh.node.environment import NodeHome, OpenEnvironment
 
-HALF_CONNECTED: Final = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED, IncidentKind.NO_PATH)
+# Each of these problems concerns a peer that was found, but that cannot be used.
+UNUSABLE_PEER_KINDS: Final = (
+    IncidentKind.NOT_DIALLED,
+    IncidentKind.ONE_SIDED,
+    IncidentKind.NO_PATH,
+    IncidentKind.WRONG_VERSION,
+)
 # The address files are read at most this often, because a program may fail with an unknown agent in a loop.
 READ_INTERVAL_S: Final = 1.0
 
 
 class OneWayDiagnosis:
-    """Knows the peers to which connections work in one direction at most. Used on the event loop's thread.
+    """Knows the peers that were found, but cannot be used. Used on the event loop's thread.
 
-    A firewall or NAT can let one node dial another, but not the reverse. Such a peer never enters the registry, so a
-    user sees only an unknown agent or function. This class supplies the real cause for those errors. A short program
-    ends before it could find the cause itself, so each node shares its diagnosis through its address file.
+    A firewall or NAT can let one node dial another, but not the reverse, and nodes of different versions refuse each
+    other. Such a peer never enters the registry, so a user sees only an unknown agent or function. This class supplies
+    the real cause for those errors. A short program ends before it could find the cause itself, so each node shares its
+    diagnosis through its address file.
     """
 
     def __init__(self, environment: OpenEnvironment, home: NodeHome, clock: Callable[[], float]) -> None:
@@ -34,7 +41,7 @@ class OneWayDiagnosis:
         self._is_publishing = False
 
     def peers(self) -> set[str]:
-        """The peers that were found, but with connections in only one direction."""
+        """The peers that were found, but cannot be used."""
         return {problem.source for problem in self._problems()}
 
     def own_reason(self) -> str:
@@ -78,4 +85,4 @@ class OneWayDiagnosis:
             self._is_publishing = False
 
     def _problems(self) -> list[Incident]:
-        return [problem for problem in self._environment.problems() if problem.kind in HALF_CONNECTED]
+        return [problem for problem in self._environment.problems() if problem.kind in UNUSABLE_PEER_KINDS]

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 # -- messages, sent as MessagePack arrays of their tag and fields: docs/spec/02-control-plane.md, section 2 ------------
 
 
-# An answer carries rulings if the digest in the request differs. Earlier versions neither send nor receive any.
+# An answer carries rulings if the digest in the request differs.
 RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
 
 
@@ -85,29 +85,27 @@ class PathReport(Struct, array_like=True, frozen=True):
 
 
 class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
-    """Identify this node, with proof, and ask to be accepted."""
+    """Identify this node, with proof, and ask to be accepted.
 
-    # The dialler supports these versions of the control protocol.
-    versions: Annotated[tuple[Count, ...], Meta(max_length=16)]
+    Every version of zmesh must be able to read this message and its ``Rejection``, or it could not report a mismatch.
+    """
+
+    # The array holds the dialler's protocol version.
+    version: tuple[Count]
     mesh_id: MachineId
     certificate: CertificateChain
     contact: Contact
     # This holds the digest of the rulings that the dialler knows.
     rulings: Unsigned = 0
-    # The value is that of a ``RelayQuestion``.
-    question: Count = 0
+    question: RelayQuestion = RelayQuestion.NOTHING
     report: PathReport | None = None
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
     """Accept the dialler, and identify the answering node."""
 
-    # The connection uses this version of the control protocol.
-    version: Count
     certificate: CertificateChain
     contact: Contact
-    # The digest covers all rulings that the answering node knows.
-    digest: Unsigned = 0
     rulings: RulingList = ()
     # The request came from this address, as the answering node saw it.
     seen_at: Label = ""
@@ -123,6 +121,9 @@ class Rejection(Struct, array_like=True, frozen=True, tag=18):
     # of that name is running.
     incarnation: Count = 0
     rulings: RulingList = ()
+    # With the code "version", these give the protocol version and the name of the answering node.
+    version: Count = 0
+    node_id: Name | None = None
 
 
 class Enrol(Struct, array_like=True, frozen=True, tag=19):

@@ -4,8 +4,9 @@ In a *handshake*, this node sends its certificate and addresses. The peer answer
 or with a ``Rejection``. One such attempt is a *dial*, and is identified by a number. The decisions on when to dial are
 made, without I/O, in ``zmesh/registry/protocol/handshake.py``.
 
-Even with a valid certificate, a node is refused if its name conflicts. Each conflict has a code:
+Even with a valid certificate, a node is refused if its version differs or its name conflicts. Each case has a code:
 
+- "version": the node runs another version of zmesh.
 - "self": the node has dialled its own address.
 - "duplicate_name": another running node has the name.
 - "superseded": the mesh knows a higher *incarnation* of the name. That number grows with each start of a node.
@@ -17,19 +18,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import endpoint_of, timeout_scale_of
-from zmesh.base.incidents import IncidentKind
+from zmesh.base.incidents import MAX_SOURCES, IncidentKind
 from zmesh.base.model import now_ms
 from zmesh.base.records import Contact, addresses_of, relays_of
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.handshake.sockets import DialFailure, HandshakeSockets
+from zmesh.node.control.handshake.versions import VersionMismatches
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import is_loopback
-from zmesh.registry.protocol.codec import (
-    CONTROL_VERSION,
-    decode_answer,
-)
+from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import (
     OWN_ADDRESS,
     AdmissionDelay,
@@ -68,7 +69,7 @@ _REFUSAL_REASONS = {
 # This replaces the reason for "superseded" if the node with the higher incarnation is no longer running.
 LATER_START_REASON = (
     "the mesh has a record of a later start of this node, so the clock may have been set back, or the key directory "
-    "restored. The node corrects this and retries automatically; with an older version of zmesh, wait ten minutes"
+    "restored. The node corrects this and retries automatically"
 )
 # At most this many addresses are redialled after this node has raised its incarnation.
 MAX_ASKED_AGAIN = 64
@@ -116,6 +117,7 @@ class HandshakeClient:
         self.allowed = context.allowed
         self._incidents = context.incidents
         self._clock = context.clock
+        self.mismatches = VersionMismatches(context.identity.node_id, context.incidents, context.clock)
         timings = context.timings
         self._dialler = Dialler(
             timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
@@ -125,8 +127,8 @@ class HandshakeClient:
         )
         # This counts, for each dial, how often the peer has closed the connection.
         self._hang_ups: dict[int, int] = {}
-        # These addresses have just been reported as belonging to another mesh.
-        self._reported_as_foreign: dict[str, None] = {}
+        # These addresses have just been reported as belonging to another mesh, or to another version.
+        self._just_reported: BoundedTable[str, None] = BoundedTable(MAX_SOURCES)
         # The nodes at these addresses have refused this node's incarnation.
         self._to_ask_again: dict[_Address, None] = {}
         # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
@@ -202,7 +204,7 @@ class HandshakeClient:
         """The message with which this node introduces itself."""
         members = self._membership
         return HandshakeRequest(
-            (CONTROL_VERSION,),
+            (PROTOCOL_VERSION,),
             self._mesh_id,
             members.record.certificate,
             members.own_contact,
@@ -227,6 +229,8 @@ class HandshakeClient:
             self._end_dial(dial, OWN_ADDRESS, code="self")
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_own_incarnation_refused(dial, address, answer)
+        elif isinstance(answer, Rejection) and answer.code == "version":
+            self._on_own_version_refused(dial, address, answer)
         elif isinstance(answer, Rejection):
             revoked = self._revoked_machine(answer.code, self._membership_protocol.own.certificate)
             self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code, revoked)
@@ -249,9 +253,9 @@ class HandshakeClient:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
             self._report_and_end_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
             return
-        # A welcome brings all rulings that this node lacked, unless the peer is too old to send them and their digest.
-        if welcome.digest != 0:
-            self._mark_rulings_known(contact.node_id)
+        self.mismatches.resolve(contact, [shown_address(*address)])
+        # A welcome brings all rulings that this node lacked.
+        self._mark_rulings_known(contact.node_id)
 
         if conflict:
             self._on_name_conflict(dial, address, contact, conflict)
@@ -283,6 +287,12 @@ class HandshakeClient:
         self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))
 
     # -- dials that fail -----------------------------------------------------------------------------------------------
+
+    def _on_own_version_refused(self, dial: int, address: _Address, answer: Rejection) -> None:
+        where = shown_address(*address)
+        reason = self.mismatches.was_refused(where, answer.node_id, answer.version)
+        self._just_reported.put(where, None)
+        self._end_dial(dial, reason, code=answer.code)
 
     def _on_own_incarnation_refused(self, dial: int, address: _Address, answer: Rejection) -> None:
         """Handle a peer that knows a higher incarnation of this node's name.
@@ -354,7 +364,7 @@ class HandshakeClient:
             if self._hang_ups[dial] >= HANG_UPS_BEFORE_REPORT:
                 where = endpoint_of(*address)
                 failure = DialFailure.FOREIGN
-                self._reported_as_foreign[where] = None
+                self._just_reported.put(where, None)
                 reason = f"cannot join at {where}: {failure.value}"
                 self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
         self._dialler.explain(dial, failure.value)
@@ -364,6 +374,11 @@ class HandshakeClient:
     def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
         """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
         contact = request.contact
+        (version,) = request.version
+        if version != PROTOCOL_VERSION:
+            reason = self.mismatches.refuse(contact, version)
+            return Rejection("version", reason, version=PROTOCOL_VERSION, node_id=self._membership.record.node_id)
+        self.mismatches.resolve(contact)
         conflict = self._membership_protocol.refuses(contact)
         if conflict == "self":
             return Rejection("self", "that is this node's own address")
@@ -377,7 +392,7 @@ class HandshakeClient:
         self.allowed.admit(verified, request.certificate)
         self.completed += 1
         self._membership.handshake_received(contact)
-        return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
+        return Welcome(self._membership.record.certificate, self._membership.own_contact)
 
     def _reject_request(self, contact: Contact, conflict: str) -> Rejection:
         """Report a node whose name conflicts, and return the answer to its request."""
@@ -442,9 +457,9 @@ class HandshakeClient:
         self.stalled_seeds -= {where}
         if reason == DialFailure.SILENT.value:
             self.stalled_seeds |= {where}
-        if where in self._reported_as_foreign:
+        if where in self._just_reported:
             # Do not report the same address a second time.
-            del self._reported_as_foreign[where]
+            del self._just_reported[where]
         else:
             reason = f"{where}: {reason}; retrying"
             self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason, revoked=revoked)

@@ -53,7 +53,7 @@ POLL_MS: Final = 50
 # A closed port refuses a TCP connection within one round trip. A longer silence is probably caused by a firewall.
 PROBE_TIMEOUT_S: Final = 1.0
 # A request has a digest of the rulings (such as revocations) that the machine knows, so that the CA can send the rest.
-# This value stands for none. It is not 0, which marks an old version that cannot read rulings.
+# This value stands for none.
 NO_RULINGS: Final = 1
 # The spare addresses are asked only after this delay, because another CA would report the request as refused.
 SPARE_AFTER_S: Final = 0.5

@@ -24,11 +24,7 @@ from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact
 from zmesh.errors import InvitationError, KeystoreError, ProtocolViolation
-from zmesh.registry.protocol.codec import (
-    CONTROL_VERSION,
-    decode_handshake,
-    encode_answer,
-)
+from zmesh.registry.protocol.codec import decode_handshake, encode_answer
 from zmesh.registry.protocol.handshake import (
     MAX_DETAIL,
     DialBack,
@@ -227,20 +223,13 @@ class HandshakeServer:
         self, request: HandshakeRequest, key: bytes, source: str, routing_id: bytes
     ) -> HandshakeMessage | None:
         """Verify a handshake request from the client with ``key``. Returns None if the answer will be sent later."""
-        if CONTROL_VERSION not in request.versions:
-            spoken = ", ".join(map(str, request.versions))
-            return self._reject(
-                "version", f"this node uses control protocol version {CONTROL_VERSION}, not {spoken}", source
-            )
         if request.mesh_id != self._identity.mesh_id:
             return self._reject("other_mesh", "this node belongs to another mesh", source)
         try:
             verified = self._verifier.verify(request.certificate, self._now_ms(), key)
         except CertificateRefused as refusal:
             rejection = self._reject_certificate(request.certificate, refusal, source)
-            # Earlier versions send no digest, and cannot read rulings.
-            evidence = self._rulings.evidence_against(request.certificate) if request.rulings else ()
-            return replace(rejection, rulings=evidence)
+            return replace(rejection, rulings=self._rulings.evidence_against(request.certificate))
         if request.contact.node_id != verified.name:
             return self._reject("wrong_name", f"the certificate is for {verified.name}", source)
 
@@ -258,10 +247,7 @@ class HandshakeServer:
         """Add what an accepted client needs to know. Returns None if ``_send_late`` will send the welcome."""
         if is_ephemeral(request.certificate):
             self._ephemeral_machines.add(request)
-        # Tell the client from which address its request came.
-        welcome = replace(answer, seen_at=source)
-        if request.rulings:
-            welcome = replace(welcome, digest=self._rulings.digest, rulings=self._missing_rulings(request.rulings))
+        welcome = replace(answer, rulings=self._missing_rulings(request.rulings), seen_at=source)
         if not request.question or self._answer_question is None:
             return welcome
         # The answer to a question may take time, because this node may have to dial the client back.
@@ -272,8 +258,8 @@ class HandshakeServer:
         self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
 
     def _missing_rulings(self, digest: int) -> tuple[bytes, ...]:
-        """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
-        return self._rulings.data() if digest and digest != self._rulings.digest else ()
+        """The rulings that a node with this digest may lack."""
+        return self._rulings.data() if digest != self._rulings.digest else ()
 
     def _retry_later(self, waiting: _WaitingRequest) -> None:
         self._retry_at = time.monotonic() + RETRY_WAITING_S
