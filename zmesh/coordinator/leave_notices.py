@@ -74,10 +74,9 @@ class LeaveNotices:
 
     def _tell(self, node_id: str) -> None:
         link = self._links.get(node_id)
-        node = self._table.nodes.get(node_id)
-        if link is None or node is None or link in self._is_answered:
+        if link is None or node_id not in self._table.nodes or link in self._is_answered:
             return
-        if self._table.is_present(node_id) and node.record.supports_leave_notices:
+        if self._table.is_present(node_id):
             self._is_answered[link] = False
             link.send_optional_control(LeaveNotice(self._runtime.incarnation))
 

@@ -211,7 +211,7 @@ class MemberEventHandler:
         node_id = record.node_id
         incarnation = record.incarnation
         address = _address(notice, record.data_port, record.tls_port)
-        self._links.set_peer(node_id, incarnation, address, shares_acks=record.supports_shared_acks)
+        self._links.set_peer(node_id, incarnation, address)
         # If this node had closed the link, a new one tells the peer that the old session has ended.
         self._links.renew(node_id)
         self._agent_manager.groups.set_size(notice.members)

@@ -231,10 +231,12 @@ class Outbox(SendQueue):
         "record_groups",
         "refused",
         "requests",
-        "takes_interleaved",
         "thread",
         "timestamps",
     )
+
+    # Whether messages with different senders or receivers may share an INTERLEAVED record group.
+    interleaves = False
 
     def __init__(self, loop: asyncio.AbstractEventLoop, room: int, origin: Origin, receipt_prefix: str) -> None:
         super().__init__(room)
@@ -283,7 +285,6 @@ class Outbox(SendQueue):
         self._gathering_by_agent: dict[int, _Gathering] = {}  # Only an agent's newest gathering takes more requests.
 
         # The remaining attributes hold what this node has learned from the other side.
-        self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
         self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
         self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
         self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
@@ -556,7 +557,7 @@ class Outbox(SendQueue):
                 shared = self._extend_with_trace(previous, route)
                 if shared is not None:
                     return shared
-            elif route.kind is MESSAGE and previous.kind is MESSAGE and self.takes_interleaved:
+            elif route.kind is MESSAGE and previous.kind is MESSAGE and self.interleaves:
                 shared = self._interleave(route)
                 if shared is not None:
                     return shared

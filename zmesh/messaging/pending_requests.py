@@ -71,10 +71,9 @@ INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
 # Some handlers forward a request to another agent. If forwarding raises one of these errors, the handler can report it
 # by the name below. The original caller then gets the same exception type.
 RELAYED_ERRORS: Final = {
-    f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
+    f"{EXPECTED}zmesh.{kind.__name__}": kind
+    for kind in (MinorityPartition, PeerLost, RequestTimeout, StoreFull, UnknownAgent)
 }
-# ``StoreFull`` is relayed as ``MinorityPartition`` with these details, because callers before 0.7 know only that name.
-STORE_FULL_DETAILS: Final = b"StoreFull"
 # This is the longest timeout that fits in a record's TTL field. It leaves 1/32 free, because ``ttl_of`` rounds up.
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000
 FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
@@ -525,8 +524,7 @@ def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
     if error_type in RELAYED_ERRORS:
-        is_store_full = failure_details(reply.payload) == STORE_FULL_DETAILS
-        return StoreFull(error_text) if is_store_full else RELAYED_ERRORS[error_type](error_text)
+        return RELAYED_ERRORS[error_type](error_text)
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
     if is_expected:

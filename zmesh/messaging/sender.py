@@ -384,18 +384,13 @@ class MessageSender:
                 f"registered on any node: wait for it with network.registry.wait_for_agent({to_agent}), then send "
                 "again"
             )
-        # A node announces its support for sealed messages and for policies with the same flag.
-        if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
-            raise UsageError(
-                f"node {node_id} runs an older version of zmesh that cannot decrypt sealed (end-to-end encrypted) "
-                "messages: upgrade it"
-            )
+        if self._runtime.sealer is None:
+            raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
 
         data = checked_payload(payload, self._runtime.max_message_bytes)
         sealer = self._runtime.sealer
         purpose = purpose_of_message(from_agent, to_agent)
-        # Encrypt a durable message without a session key. Before the message is delivered, the receiver might be
-        # downgraded to a zmesh version that does not support session keys.
+        # A durable message gets no session key. Journals store only the format in which each message has its own key.
         if options.is_durable:
             self._recipients.warn_if_sealed_for_ephemeral(to_agent, node_id)
             data = checked_payload(sealer.seal(data, [node_id], purpose), ATTACHMENT_BYTES, DURABLE_LIMIT)
@@ -421,13 +416,8 @@ class MessageSender:
             return await self._send_behind_held(route, data)
         return Receipt(route.outbox, await self._appender.append(route, data))
 
-    def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
-        """Return a cached or new session key for encrypting messages to an agent.
-
-        Returns None if the agent's node runs a version of zmesh that does not support session keys.
-        """
-        if not self._registry.table.nodes[node_id].record.supports_session_keys:
-            return None
+    def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey:
+        """Return a cached or new session key for encrypting messages to an agent."""
         _, cached_key = agent.route_cache.sealed.get(to_agent, (None, None))
         if cached_key is not None and cached_key.reader == node_id and cached_key.is_valid():
             return cached_key

@@ -71,8 +71,7 @@ class StallReports:
                 self._incidents.end(STUCK, source=_remote_source(outbox, target))
         self._waits = waits
         for outbox, target in list(waits):
-            node = self._nodes.get(outbox.origin.node_id)
-            if node is not None and node.record.supports_stall_reports:
+            if outbox.origin.node_id in self._nodes:
                 outbox.send_optional_control(AskStall(target))
 
         for agent_id, awaited in list(self._awaited.items()):

@@ -460,18 +460,6 @@ async def test_wait_for_ready_names_the_leaving_node(mesh, sender, to):
 
 
 @directed
-async def test_a_node_of_0_10_gets_no_notice_and_avoids_a_worker_whose_exit_is_slow(mesh):
-    desk = await mesh.node("desk")
-    await desk.call(node_of(desk.network).own_record.change, protocol_revision=10)
-    worker = await mesh.node("worker")
-    await worker.agent(ROBOT, [WORK.name], Handler())
-    await begin_slow_exit(mesh, worker)
-    await asyncio.sleep(4)
-    assert not node_of(desk.network).registry.table.leave_notices
-    assert desk.network.registry.agent(ROBOT).status is zmesh.NodeStatus.MAINTENANCE
-
-
-@directed
 async def test_a_quick_exit_changes_no_record(mesh):
     await mesh.node("desk")
     worker = await mesh.node("worker", voter=False)

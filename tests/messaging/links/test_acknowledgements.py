@@ -46,21 +46,21 @@ class Receiver(Bench):
 
 
 @pytest.mark.parametrize(
-    ("kinds", "delay_s"),
+    ("kinds", "delays_s"),
     [
-        ([Kind.REQUEST], 0.01),
-        ([Kind.REPLY], 0.01),
-        ([Kind.STATE], 0.01),
-        ([Kind.MESSAGE], 0.001),
-        ([Kind.STATE, Kind.MESSAGE], 0.001),
+        ([Kind.REQUEST], (0.01, 0.01)),
+        ([Kind.REPLY], (0.01, 0.01)),
+        ([Kind.STATE], (0.01, 0.01)),
+        ([Kind.MESSAGE], (0.001, 0.04)),  # the second frame continues a stream, which shares acknowledgements
+        ([Kind.STATE, Kind.MESSAGE], (0.001, 0.001)),
     ],
 )
 @simulated
-async def test_only_records_without_receipts_have_the_long_delay(mesh, kinds, delay_s):
+async def test_only_records_without_receipts_have_the_long_delay(mesh, kinds, delays_s):
     receiver = Receiver()
     receiver.get(Kind.STATE)
     await receiver.acknowledges_after(0.01)
-    for _ in range(2):
+    for delay_s in delays_s:
         receiver.get(*kinds)
         await receiver.acknowledges_after(delay_s)
 

@@ -94,7 +94,7 @@ def test_a_large_payload_outside_of_a_burst_leaves_at_once() -> None:
     run(steps)
 
 
-@pytest.mark.parametrize(("session", "bundle"), [(1, None), (0, [])], ids=["an earlier version", "another process"])
+@pytest.mark.parametrize(("session", "bundle"), [(1, None), (0, [])], ids=["no bundles", "another process"])
 def test_only_a_peer_that_accepts_bundles_of_this_session_gets_them(session: int, bundle: list[int] | None) -> None:
     async def steps(bench: Bench) -> None:
         link = bench.send(b"first")

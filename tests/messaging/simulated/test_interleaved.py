@@ -14,7 +14,7 @@ from tests.support.real_meshes import link_of, node_of, statistics, until
 from zmesh.messaging.links.large_payloads import BURST_FRAME_BYTES
 from zmesh.messaging.mailboxes.mailbox import STARTS_PER_TICK
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import SEALED, Kind, encode, with_bundle
+from zmesh.messaging.protocol.frames import SEALED, Kind, encode
 
 AGENTS = range(100, 108)
 USER: ContextVar[int | None] = ContextVar("user", default=None)
@@ -29,7 +29,7 @@ async def connected(mesh: SimulatedMesh, handler, **settings):
     await asyncio.sleep(5)  # a change of the mesh would discard the cached access decisions
     for to in AGENTS:
         await sender.request(to)
-    await (await sender.send(AGENTS[0])).delivered()  # the acknowledgement says which formats b accepts
+    await (await sender.send(AGENTS[0])).delivered()
     return sender, receivers
 
 
@@ -103,8 +103,7 @@ def test_handlers_observe_the_same_as_on_the_general_path(seed: int, monkeypatch
     fast: list[object] = []
     general: list[object] = []
     observe(seed=seed, log=fast)
-    # The acknowledgements of an earlier version, which does not accept interleaved messages.
-    monkeypatch.setattr("zmesh.messaging.links.link.with_features", lambda frame, **_: with_bundle(frame, []))
+    monkeypatch.setattr("zmesh.messaging.links.link.Link.interleaves", False)
     observe(seed=seed, log=general)
     assert len(fast) > 1200
     assert fast.pop() < 0.95 * general.pop()

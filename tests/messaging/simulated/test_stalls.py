@@ -6,7 +6,6 @@ import contextlib
 import pytest
 
 from tests.support.directed import directed
-from tests.support.real_meshes import node_of
 from zmesh import Capability, MessagePriority, Overflow
 from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 
@@ -96,16 +95,6 @@ async def test_each_kind_of_send_reports_its_stall_once(mesh, to, priority):
     assert list(stalls(desk)) == ["agent 2 on node lamp"]
     assert list(stalls(lamp)) == ["the mailbox of agent 2"]
     assert len(desk.incidents("handlers_stuck")) == len(lamp.incidents("handlers_stuck")) == 1
-
-
-@directed
-async def test_a_node_of_an_earlier_version_is_not_asked(mesh):
-    desk, lamp, planner, _ = await two_agents(mesh)
-    await lamp.call(node_of(lamp.network).own_record.change, protocol_revision=10)
-    await asyncio.sleep(1)
-    desk.call(send_many, planner, WORKER)
-    await asyncio.sleep(14)
-    assert stalls(desk) == stalls(lamp) == {}
 
 
 @directed

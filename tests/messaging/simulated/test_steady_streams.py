@@ -63,10 +63,10 @@ class Pair:
 
 
 @asynccontextmanager
-async def pair_of(mesh, *, is_sender_older=False):
+async def pair_of(mesh):
     with mesh.simulation.rules(Rule(delay=Delay.fixed(HOP_S))):
         receiving = await mesh.node("display")
-        sending = await (mesh.older_node("sensor") if is_sender_older else mesh.node("sensor"))
+        sending = await mesh.node("sensor")
         pair = Pair(mesh, sending, receiving)
         await pair.connect()
         yield pair
@@ -221,15 +221,14 @@ async def test_a_subscriber_on_the_same_node_gets_each_event_in_the_next_tick(me
             assert len(received) == count
 
 
-@pytest.mark.parametrize("is_sender_older", [False, True])
 @pytest.mark.parametrize("way", ["send", "topic"])
 @simulated
-async def test_small_frames_share_acknowledgements_unless_the_sender_is_older(mesh, way, is_sender_older):
-    async with pair_of(mesh, is_sender_older=is_sender_older) as pair:
+async def test_small_frames_share_acknowledgements(mesh, way):
+    async with pair_of(mesh) as pair:
         before = pair.sending.statistics().frames_received
         await pair.stream(way, 100, pause_s=0.004)
         acknowledgements = pair.sending.statistics().frames_received - before
-        assert acknowledgements >= 100 if is_sender_older else 9 <= acknowledgements <= 12
+        assert 9 <= acknowledgements <= 12
 
 
 @pytest.mark.parametrize("way", ["send", "topic"])

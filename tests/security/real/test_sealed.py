@@ -138,7 +138,7 @@ async def test_no_journal_holds_the_text_of_a_sealed_durable_message(home: Path)
         await a.registry.wait_for_agent(2)
         plain = await agent.send(2, b"plain and durable", durable=True)
         sealed = await agent.send(2, SECRET, durable=True, sealed=True)
-        assert found_on_disk(home, SESSION_MAGIC) == [], "released versions must be able to read stored messages"
+        assert found_on_disk(home, SESSION_MAGIC) == [], "each stored message has a key of its own"
         await asyncio.gather(plain.delivered(PATIENCE_S), sealed.delivered(PATIENCE_S))  # in the journal of b
         assert found_on_disk(home, b"plain and durable")
         assert found_on_disk(home) == []

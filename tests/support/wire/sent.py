@@ -10,7 +10,6 @@ from zmesh.messaging.protocol.frames import (
     DroppableTopicRecordGroup,
     EncodedRecordGroup,
     EncodedTopicRecordGroup,
-    FeatureFrame,
     Frame,
     JobRecordGroup,
     MultiTraceRecordGroup,
@@ -46,12 +45,9 @@ def _record_group_as_sent(record_group: JobRecordGroup) -> RecordGroup:
 
 
 def frame_as_sent(frame: Frame) -> Frame:
-    """Without its features, its bundle and its age, too, if it has none."""
+    """Without its bundle and its age, too, if it has none."""
     fields = replace(frame, record_groups=[_record_group_as_sent(record_group) for record_group in frame.record_groups])
     if fields.recent_agents is not None:
-        return fields
-    fields = FeatureFrame(*astuple(fields)[:-1])
-    if fields.takes_interleaved:
         return fields
     fields = BundleFrame(*astuple(fields)[:-1])
     if fields.bundle is not None:

@@ -60,7 +60,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.denials import mark_denied
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.pending_requests import STORE_FULL_DETAILS, is_receiver_missing
+from zmesh.messaging.pending_requests import is_receiver_missing
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.serialization.encoding import PACKED_MARK
@@ -438,7 +438,4 @@ class ActorHost:
 
 def _for_caller(kind: type[NetworkError], text: str) -> ExpectedError:
     """A reply that the caller raises as an error of this class, and not as ``HandlerFailed``."""
-    if kind is StoreFull:
-        # Callers before version 0.7 know only this name. Later ones recognize ``StoreFull`` by the details.
-        return ExpectedError("zmesh.MinorityPartition", text, STORE_FULL_DETAILS)
     return ExpectedError(f"zmesh.{kind.__name__}", text)

@@ -74,7 +74,6 @@ class SessionOwner(Protocol):
     runtime: NodeRuntime
     dispatcher: RecordDispatcher
     by_node: dict[str, Any]
-    sharing_acks: dict[str, None]  # These peers accept one acknowledgement for several frames.
 
     def settle_later(self, link: Any) -> None:
         """Schedule the link's acknowledgement, if one is due."""
@@ -157,7 +156,7 @@ class InboundSession:
             if record_group.kind in LONG_ACK_KINDS:
                 expects_outgoing_frame = True
                 ack_delay_s = LONG_ACK_DELAY_S
-            elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
+            elif record_group.kind in SHARED_ACK_KINDS:
                 continues_stream = now < self._shares_acks_until
                 if continues_stream and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
                     ack_delay_s = SHARED_ACK_S

@@ -194,23 +194,18 @@ class _QueryConnections:
                 self._release(node_id)
 
     def _release(self, node_id: str) -> None:
-        """Close the connections to and from a node.
-
-        A peer older than version 0.7 cannot be asked to close its connection, and does so only after ``idle_link_s``.
-        """
+        """Close the connections to and from a node."""
         link = self._links.get(node_id)
-        node = self._registry.table.nodes.get(node_id)
-        if link is None or node is None:
+        if link is None or node_id not in self._registry.table.nodes:
             return
         if link.has_only_queries and not link.is_idle():
             # End the session, or the link would try to deliver the last query forever.
             link.release()
             self._links.close(node_id, f"node {node_id} did not answer a query")
         elif link.transport.is_open:
-            if node.record.supports_connection_release:
-                with suppress(NetworkError):
-                    link.append_control(ReleaseConnection())
-                    link.query_records += 1
+            with suppress(NetworkError):
+                link.append_control(ReleaseConnection())
+                link.query_records += 1
             link.release()
 
     def handle_release(self, outbox: Outbox, _request: ReleaseConnection) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from enum import Enum, auto
 from functools import partial
 from math import inf
 from typing import Final, Protocol
@@ -38,8 +37,6 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # This outcome means that the receiver's log of lost messages no longer reaches back to the message.
 FORGOTTEN: Final = "forgotten"
-# No record has this number. Asking for its outcome tests whether a peer supports ranges, and is answered at once.
-_RANGE_SUPPORT_PROBE: Final = 0
 # A session remembers this many refused messages, and forgets the oldest.
 MAX_REFUSED: Final = 10_000
 # The last record numbers of this many ended sessions are remembered.
@@ -175,13 +172,6 @@ class OutcomeListener(Protocol):
         """The numbers of the messages whose outcome is still wanted."""
 
 
-class _RangeSupport(Enum):
-    """Whether a peer accepts one ``AskOutcome`` for a whole range of messages."""
-
-    PROBED = auto()  # The peer has been asked about a range. Older zmesh versions stay in this state.
-    CONFIRMED = auto()  # The peer has answered with a range.
-
-
 class DeliveryStatus:
     """The sender's side: asks whether messages have been handled, and passes the answers to receipts and listeners.
 
@@ -197,7 +187,6 @@ class DeliveryStatus:
         # For each outbox, this maps a record number to the futures of the receipts that await the record's outcome.
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
-        self._range_support: dict[Outbox, _RangeSupport] = {}
 
     async def handled(self, outbox: Outbox, number: int) -> None:
         """Wait until a message sent over ``outbox`` has been handled. Raises ``MessageFailed``, ``PeerLost``."""
@@ -220,13 +209,7 @@ class DeliveryStatus:
 
     def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
         """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
-        if outbox not in self._range_support:
-            self._range_support[outbox] = _RangeSupport.PROBED
-            outbox.send_control(AskOutcome(_RANGE_SUPPORT_PROBE, count=1))
-        if self._range_support[outbox] is _RangeSupport.PROBED:
-            for number in numbers:
-                outbox.request_outcome(number)
-        elif outbox.origin.node_id == self._runtime.node_id:
+        if outbox.origin.node_id == self._runtime.node_id:
             # Answer after the local delivery, which is already scheduled.
             for number_range in _ranges(numbers):
                 self._runtime.loop.call_soon(self._local_reporter.answer_range, outbox, number_range)
@@ -236,9 +219,7 @@ class DeliveryStatus:
 
     def receive_outcome(self, outbox: Outbox, control: OutcomeReport) -> None:
         """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
-        # Only a peer that supports ranges sets ``count``. A count of 0 means a single message.
-        if control.count and outbox in self._range_support:
-            self._range_support[outbox] = _RangeSupport.CONFIRMED
+        # A count of 0 means a single message.
         numbers = range(control.number, control.number + (control.count or 1))
         for listener in self.listeners:
             listener.on_outcomes(outbox, numbers, control.outcome, control.detail)
@@ -267,16 +248,12 @@ class DeliveryStatus:
         """Repeat the open questions, which the peer has forgotten."""
         for number in self.waiting.get(outbox, ()):
             outbox.request_outcome(number)
-        # The probe for the support of ranges may be among them, so let ``ask`` repeat it.
-        if self._range_support.get(outbox) is _RangeSupport.PROBED:
-            del self._range_support[outbox]
         for listener in self.listeners:
             if numbers := list(listener.unanswered(outbox)):
                 self.ask(outbox, numbers)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
-        self._range_support.pop(outbox, None)
         for listener in self.listeners:
             listener.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
@@ -316,9 +293,7 @@ class OutcomeReporter:
         """Report at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin = outbox.origin
         losses = self._runtime.losses
-        if numbers.start == _RANGE_SUPPORT_PROBE:
-            _report_handled(outbox, [_RANGE_SUPPORT_PROBE])
-        elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
+        if self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
             # None of the messages is lost or awaits authorization. So each one has been handled, unless it is still
             # queued or in a running handler.
             unfinished = self._mailboxes.handlers.open_among(origin, numbers)

@@ -4,9 +4,7 @@ Control messages report on deliveries, apply backpressure, and administer the me
 an ``Ask...`` message with a ``...Report``. Within a session,
 control messages arrive reliably and in order, so requests need no retries.
 
-Each message is a MessagePack array that begins with its ``tag``, so field names are not on the wire. Older nodes ignore
-extra array elements, so a new field can be added at the end. They reject an unknown tag, so a new type of message is
-sent only to nodes that announce support for it. "Revision 7" means the protocol of zmesh 0.7 or later, and so on.
+Each message is a MessagePack array that begins with its ``tag``, so field names are not on the wire.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
     number: WireNumber
-    # The request covers this many records, starting at ``number``. Older nodes ignore this field.
+    # The request covers this many records, starting at ``number``. A count of 0 asks about that record alone.
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
@@ -87,7 +85,7 @@ StallTarget = WireAgentId | Annotated[str, Meta(min_length=1, max_length=MAX_TOP
 
 
 class AskStall(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=43):
-    """Tells a node of revision 11 that a sender waits for a full mailbox, and asks whether that is still read."""
+    """Tells a node that a sender waits for a full mailbox, and asks whether that is still read."""
 
     target: StallTarget
 
@@ -267,7 +265,7 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Asks a node which groups its agents have joined, and subscribes to changes. Older nodes do not support it."""
+    """Asks a node which groups its agents have joined, and subscribes to changes."""
 
 
 class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
@@ -517,7 +515,7 @@ class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
 
 
 class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
-    """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
+    """Tells a node that the sender has finished querying it, so that it closes its idle connection."""
 
 
 # -- durable queue groups and dead letters -----------------------------------------------------------------------------
@@ -537,7 +535,10 @@ class GroupState(enum.IntEnum):
 
 
 class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """The record of a durable queue group. If two records describe the same group, the one that sorts last wins."""
+    """The record of a durable queue group. If two records describe the same group, the one that sorts last wins.
+
+    Journals store the records too. A stored record may have a further element, which is not signed, and is ignored.
+    """
 
     pattern: _TopicName
     queue: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -558,8 +559,6 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     author: Annotated[str, Meta(max_length=255)] = ""
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
-    # A member of version 0.8 or later sets this flag. An older node drops the flag when it rewrites the record.
-    supports_proofs: bool = False
 
     @property
     def key(self) -> tuple[str, str]:
@@ -571,7 +570,7 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
 
 
 class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
-    """Records for the receiver's directory of durable groups. This and the next two messages need revision 7."""
+    """Records for the receiver's directory of durable groups."""
 
     groups: Annotated[list[DurableGroup], Meta(max_length=GROUPS_PER_PART)]
 
@@ -628,7 +627,7 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
 
 
 class LeaveNotice(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=41):
-    """Tells a node of revision 11 that this process of the sender has begun to leave the mesh."""
+    """Tells a node that this process of the sender has begun to leave the mesh."""
 
     incarnation: WireNumber
 

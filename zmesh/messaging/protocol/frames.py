@@ -7,10 +7,9 @@ decode.
 This module also defines the payloads of the records that belong to a request, such as failures and progress reports.
 Control messages between nodes are in ``control_codec.py``, and durable batches in ``durable/codec.py``.
 
-All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
-new field can be added at the end. Optional fields are added by a chain of subclasses, such as ``TracedRecordGroup``. A
-sender uses the shortest class that has the fields it needs, so unused ones cost no bytes. A receiver always decodes to
-the last class of the chain.
+All structures are MessagePack arrays, so field names are not on the wire. Optional fields are added by a chain of
+subclasses, such as ``TracedRecordGroup``. A sender uses the shortest class that has the fields it needs, so unused ones
+cost no bytes. A receiver always decodes to the last class of the chain.
 """
 
 from __future__ import annotations
@@ -107,11 +106,9 @@ class Kind(enum.IntEnum):
     TREE = 15  # The number 14 is not in use.
     # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
     STATE = 16
-    # Carries published messages over a link instead of the PUB socket (see ``topic_codec.py``). It is sent only to
-    # nodes that announce ``max_unicast_bytes``.
+    # Carries published messages over a link instead of the PUB socket (see ``topic_codec.py``).
     UNICAST = 17
-    # Carries messages with different senders or receivers in one record group (see ``split_interleaved``). It is sent
-    # only to peers that announce ``takes_interleaved``.
+    # Carries messages with different senders or receivers in one record group (see ``split_interleaved``).
     INTERLEAVED = 18
 
 
@@ -154,7 +151,7 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 class TracedRecordGroup(RecordGroup):
-    """A record group with optional trace headers. Older nodes ignore the ``trace`` field."""
+    """A record group with optional trace headers."""
 
     trace: TraceHeaders | None = None
 
@@ -162,21 +159,20 @@ class TracedRecordGroup(RecordGroup):
 class MultiTraceRecordGroup(TracedRecordGroup):
     """A record group whose messages can belong to different traces. This is used only for unsampled traces.
 
-    ``parents`` holds each message's ``traceparent`` header. Older nodes ignore ``parents``, and put all messages in the
-    first message's trace.
+    ``parents`` holds each message's ``traceparent`` header.
     """
 
     parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
 
 
 class EncodedRecordGroup(MultiTraceRecordGroup):
-    """A record group that says how its payloads are encoded. Older nodes ignore the ``encoding`` field."""
+    """A record group that says how its payloads are encoded."""
 
     encoding: Encoding = Encoding.BYTES
 
 
 class JobRecordGroup(EncodedRecordGroup):
-    """A record group that says whether a job is waiting for its requests. Older nodes ignore ``is_job_work``."""
+    """A record group that says whether a job is waiting for its requests."""
 
     is_job_work: bool = False
 
@@ -301,7 +297,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
 
 class BundleFrame(Frame):
-    """A frame with two optional fields, ``age_ms`` and ``bundle``. Older nodes read it as a plain ``Frame``.
+    """A frame with two optional fields, ``age_ms`` and ``bundle``.
 
     ``age_ms`` is the time since the frame was encoded. It is set if the frame was delayed or resent.
 
@@ -314,14 +310,8 @@ class BundleFrame(Frame):
     bundle: list[Annotated[int, Meta(ge=1)]] | None = None
 
 
-class FeatureFrame(BundleFrame):
-    """A frame that announces which optional wire formats its sender can read. It has no records."""
-
-    takes_interleaved: bool = False
-
-
-class RegistrationFrame(FeatureFrame):
-    """The first frame with records after its sender has registered an agent. Older nodes ignore ``recent_agents``."""
+class RegistrationFrame(BundleFrame):
+    """The first frame with records after its sender has registered an agent."""
 
     recent_agents: RecentAgents | None = None
 
@@ -344,17 +334,6 @@ def with_recent_agents(frame: Frame, recent_agents: RecentAgents) -> Registratio
     naming = RegistrationFrame(*msgspec.structs.astuple(frame))
     naming.recent_agents = recent_agents
     return naming
-
-
-def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
-    """Return a copy of ``frame`` that announces which optional wire formats this node accepts.
-
-    ``frame`` must have no records.
-    """
-    announcing = FeatureFrame(*msgspec.structs.astuple(frame))
-    announcing.bundle = [] if takes_bundles else None
-    announcing.takes_interleaved = True
-    return announcing
 
 
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.
@@ -549,7 +528,7 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 class TracedTopicRecordGroup(TopicRecordGroup):
-    """A batch of published messages with trace headers, which older nodes ignore."""
+    """A batch of published messages with trace headers."""
 
     trace: TraceHeaders | None = None
 
@@ -557,7 +536,7 @@ class TracedTopicRecordGroup(TopicRecordGroup):
 class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """A batch of published messages with an explicit priority.
 
-    All record groups of a frame have the same priority. Earlier versions ignore the priority.
+    All record groups of a frame have the same priority.
     """
 
     priority: WirePriority = 1
@@ -567,13 +546,13 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
 
 
 class EncodedTopicRecordGroup(RankedTopicRecordGroup):
-    """A batch of published messages that says how its payloads are encoded. Older nodes ignore the encoding."""
+    """A batch of published messages that says how its payloads are encoded."""
 
     encoding: Encoding = Encoding.BYTES
 
 
 class DroppableTopicRecordGroup(EncodedTopicRecordGroup):
-    """A batch that says whether it was published with ``wait=False``. Nodes before 0.10 ignore that."""
+    """A batch that says whether it was published with ``wait=False``."""
 
     is_droppable: bool = False
 
@@ -596,18 +575,16 @@ class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False, o
     message_type: WireMessageType
     priority: WirePriority
     ttl_ms: WireTtl
-    # Version 0.2 reads the options only if they are a frame's last field, so they also carry the frame's later field.
-    agents_version: WireNumber = 0
 
 
 class TopicFrameWithOptions(TopicFrame):
-    """A frame with a single message and its options. Nodes that do not support options read a plain ``TopicFrame``."""
+    """A frame with a single message and its options."""
 
     options: BroadcastOptions | None = None
 
 
 class VersionedTopicFrame(TopicFrameWithOptions):
-    """A frame that states its publisher's ``NodeRecord.agents_version``, which older nodes ignore."""
+    """A frame that states its publisher's ``NodeRecord.agents_version``."""
 
     age_ms: WireNumber = 0  # A retransmitted broadcast has used up this much of its TTL.
     agents_version: WireNumber = 0
@@ -637,11 +614,8 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
         count += len(record_group.payloads)
     if not count:
         raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
-    if frame.options is None:
-        return frame
-    if count != 1:
+    if frame.options is not None and count != 1:
         raise ProtocolViolation("malformed_frame", "invalid frame: broadcast options in a frame with several messages")
-    frame.agents_version = frame.options.agents_version
     return frame
 
 

@@ -63,7 +63,7 @@ class LossCause(enum.StrEnum):
     SUPERSEDED = "superseded"
     """A newer message replaced the message, for a subscriber with ``newest=True``."""
     TOO_LARGE = "too_large"
-    """A published message was larger than a node's settings or version allow."""
+    """A published message was larger than a node's settings allow."""
 
 
 # What a user can do about each cause. The warnings in the log and ``AgentNetwork.why`` show it.
@@ -92,7 +92,7 @@ ADVICE: Final[dict[str, str]] = {
         "this is expected for a subscriber with join_group(newest=True), which skips superseded messages; other "
         "subscribers were not affected"
     ),
-    LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
+    LossCause.TOO_LARGE: "give all nodes the same max_message_bytes",
     LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
 }
 

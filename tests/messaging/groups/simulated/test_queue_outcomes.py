@@ -10,7 +10,6 @@ import zmesh
 from tests.messaging.groups.real.test_queues import GROUP, QUEUE, members_known
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.control_codec import AskOutcome
 
 pytestmark = pytest.mark.computes
 
@@ -49,15 +48,11 @@ async def outcomes(receipts: list[zmesh.Receipt]) -> list[str]:
     return await asyncio.gather(*map(outcome, receipts))
 
 
-@pytest.mark.parametrize("member", ["here", "elsewhere", "of an earlier version"])
+@pytest.mark.parametrize("member", ["here", "elsewhere"])
 @simulated
 async def test_each_message_of_a_range_has_its_own_outcome(mesh: SimulatedMesh, member: str) -> None:
     a, worker = await mesh.node("a"), Worker()
     b = a if member == "here" else await mesh.node("b")
-    if member == "of an earlier version":  # which does not see the count
-        dispatcher = node_of(b).plane.dispatcher
-        asked = dispatcher.outcome_reporter.asked
-        dispatcher.register_control(AskOutcome, lambda outbox, control: asked(outbox, AskOutcome(control.number)))
     seven = await publisher_for(a, b, worker, concurrency=2)
     clean = [await seven.publish(GROUP, payload) for payload in (b"slow", b"good")]
     assert await outcomes(clean) == ["open", "handled"]

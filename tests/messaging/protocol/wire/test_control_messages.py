@@ -30,17 +30,11 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
     assert type(control).__struct_config__.tag == meaning[0]
     if name == "doing, of a node that tells no problems":  # only earlier versions write it
         assert control.problems is None
-    elif name == "history, of an earlier version":
-        assert control.waits
-    elif name == "share-groups, of an earlier version":
-        assert not control.groups[0].supports_proofs
-    elif name.endswith("of an earlier version"):
-        assert control.count == 0
     else:
         assert encode_control(control) == data
 
 
-def test_what_a_later_node_may_add_is_ignored() -> None:
+def test_further_elements_are_ignored() -> None:
     assert decode_control(msgpack.packb([0, 5, 0, "later"])) == decode_control(msgpack.packb([0, 5]))
 
 

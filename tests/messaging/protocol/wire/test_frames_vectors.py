@@ -17,7 +17,6 @@ from tests.support.wire.vectors import accepted, refused
 from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
-    Frame,
     aged,
     decode_failure,
     decode_frame,
@@ -43,7 +42,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (29, 9)
+    assert (len(FRAMES), len(TOPICS)) == (28, 9)
     assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (45, 13, 4)
 
 
@@ -87,14 +86,6 @@ def test_an_age_is_added_to_what_was_sent_before() -> None:
     assert msgpack.unpackb(aged(data, 1500)) == [*meaning[:-2], 1500, meaning[-1]]
 
 
-def test_a_node_that_knows_no_traces_reads_the_same_records() -> None:
-    data, meaning = FRAMES["traced"]
-    *known, trace = meaning[8][0]
-    assert trace
-    (run,) = msgspec.msgpack.decode(data, type=Frame).record_groups
-    assert _lists(msgspec.to_builtins(run, builtin_types=[bytes])) == known
-
-
 @pytest.mark.parametrize("name", sorted(ONLY_OTHERS_SEND))
 def test_what_others_may_send_means_the_same_as_what_we_would(name: str) -> None:
     ours, theirs = decode_frame(FRAMES["two-runs"][0]), decode_frame(FRAMES[name][0])
@@ -134,8 +125,6 @@ def test_a_published_part_is_its_topic_and_a_topic_frame(name: str) -> None:
     frame = topic_frame_as_sent(decode_topic_frame(body))
     read = msgspec.to_builtins(frame, builtin_types=[bytes])
     assert [run[: len(said)] for run, said in zip(read[4], meaning[4], strict=True)] == meaning[4]
-    if name == "terms":
-        body = msgpack.packb([*meaning[:5], [*meaning[5], 0]])  # The vector's options predate ``agents_version``.
     if name not in ONLY_OTHERS_SEND:
         assert encode(frame) == body
 

@@ -286,11 +286,10 @@ class GroupTable:
                 return [changed(group, now_ms, state=GroupState.ROLLING)]
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
 
-        # A record from zmesh 0.7 is refreshed at once, to show that a member of 0.8 or later now serves the group.
-        if now_ms - group.seen_ms < SEEN_MS and group.supports_proofs:
+        if now_ms - group.seen_ms < SEEN_MS:
             return []
         next_seen_ms = min(group.seen_ms + 1, MAX_NUMBER)
-        return [replace(group, seen_ms=max(now_ms, next_seen_ms), supports_proofs=True)]
+        return [replace(group, seen_ms=max(now_ms, next_seen_ms))]
 
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""

@@ -50,8 +50,7 @@ class PositionRequests:
             # Ask again halfway, before the effect of this request runs out.
             self._ask_again_at = now + PROMPT_POSITIONS_S / 2
         for node_id, subscriber in publisher_state.subscribers.items():
-            may_delay_acks = node_id in self._links.sharing_acks
-            if node_id in self._asked or not may_delay_acks:
+            if node_id in self._asked:
                 continue
             # Skip a node that is only invited and has not subscribed yet, or lags so far that nobody waits for it.
             is_active = not (subscriber.interest is Interest.INVITED or subscriber.delivery.is_lagging)
