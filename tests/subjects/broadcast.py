@@ -1,8 +1,9 @@
 """Broadcast on one topic in the simulator: publish channels that drop, notes that come late, handlers that stop.
 
-Nodes do here what ``zmesh.messaging.groups.publisher`` does. The publish channel to a subscriber is a stream that
-breaks and may drop single frames (PUB/SUB over its high-water mark). Notes and repairs go over streams of their own,
-which last, as the sessions of the data plane do: so they overtake the publish channel and are overtaken by it.
+The processes drive the state machines as ``PublishedTopic`` and ``FeedReporter`` in ``zmesh.messaging.groups`` do, but
+without a history. The publish channel to a subscriber is a stream that breaks and may drop single frames (PUB/SUB over
+its high-water mark). Notes and repairs go over streams of their own, which last, as the sessions of the data plane do:
+so they overtake the publish channel and are overtaken by it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmesh.messaging.protocol.kept_frames import FRAME_OVERHEAD_BYTES, KEPT_WINDOWS
+from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.topic_effects import (
     NotifySubscriber,
     PublisherEffect,
@@ -32,6 +35,8 @@ WINDOW_BYTES = 1600
 MAX_COUNT = 4
 MAX_SIZE = 400
 PAUSES_S = (0.002, 0.01, 0.1, 1.0)  # between two actions of a user or a handler
+# A subscriber catches up at its handlers' pace. With pauses of 1 s, the kept frames would take them half a minute.
+SETTLED_PAUSE_S = 0.1
 ASK_AGAIN_S = 0.2  # without an answer to a subscription, as in docs/spec/05-broadcast.md, section 5
 
 
@@ -55,6 +60,7 @@ class Position(Struct, frozen=True):
 
     node_id: str
     position: int
+    is_new: bool  # the report has made the node a subscriber (docs/spec/05-broadcast.md, section 4, rule 8)
 
 
 class Subscribed(Struct, frozen=True):
@@ -63,6 +69,12 @@ class Subscribed(Struct, frozen=True):
     node_id: str
     position: int
     is_new: bool  # and not the same one again, after a reconnect
+
+
+class HandlersFull(Struct, frozen=True):
+    """Observation: the publisher has read that a subscriber's handlers are full."""
+
+    node_id: str
 
 
 class Rejoined(Struct, frozen=True):
@@ -75,6 +87,12 @@ class SubscribeAgain(Struct, frozen=True):
     """A subscriber asks again: the answer may have been lost with a connection."""
 
 
+class Arrived(Struct, frozen=True):
+    """From a subscriber whose handlers are full: the frames below ``number`` have arrived."""
+
+    number: int
+
+
 class PublisherProcess(Process):
     """The node that publishes, and its user."""
 
@@ -82,7 +100,8 @@ class PublisherProcess(Process):
 
     def __init__(self, host: Host, subscribers: Sequence[str]) -> None:
         super().__init__(host)
-        self.machine = self.machine_class(WINDOW_BYTES)
+        self._paths = SubscriberPaths(WINDOW_BYTES, LAG_LIMIT_S, away=(), reporting=subscribers)
+        self.machine = self.machine_class(WINDOW_BYTES, paths=self._paths)
         self.is_user_active = True
         self.channels: dict[str, Stream] = {}
         self._names = subscribers
@@ -97,22 +116,33 @@ class PublisherProcess(Process):
             self.channels[name] = Stream(self.host, name, partial(self._subscribed, name))
         self.host.after(self._chance.random(), self._act)
 
-    def receive(self, now: float, sender: str, message: ReportPosition | SubscribeAgain) -> None:
+    def receive(self, now: float, sender: str, message: ReportPosition | Arrived | SubscribeAgain) -> None:
         if isinstance(message, SubscribeAgain):
             self._subscribed(sender, now)
+        elif isinstance(message, Arrived):
+            self.machine.receive_arrival(now, sender, message.number)
+            self.host.observe(HandlersFull(sender))
         elif message.repair:
-            if not self.machine.is_subscribed(sender):  # this makes it one, with that position
-                self.host.observe(Position(sender, message.position))
+            if not self.machine.is_subscribed(sender):
+                self.host.observe(Position(sender, message.position, is_new=True))
             self._apply(self.machine.receive_repair_request(now, sender, message.position))
         else:
-            self.machine.receive_position(now, sender, message.position)
-            self.host.observe(Position(sender, message.position))
+            is_new = not self.machine.is_subscribed(sender)
+            is_all_acknowledged = self.machine.receive_position(now, sender, message.position)
+            self.host.observe(Position(sender, message.position, is_new))
+            if not is_all_acknowledged and self.machine.withheld.count:
+                self._apply(self.machine.next_page(now, sender))
 
     def handle_timeout(self, now: float) -> None:
         self._apply(self.machine.handle_timeout(now))
 
     def next_deadline(self) -> float | None:
         return self.machine.next_deadline()
+
+    @property
+    def has_room(self) -> bool:
+        """Whether neither the topic's window nor the shared window of a subscriber makes the user wait."""
+        return self.machine.room_bytes > 0 and not any(map(self.machine.is_subscribed, self._paths.full))
 
     def rejoin(self, now: float, name: str) -> None:
         """Deliver a new subscription before the control message that the old one has ended."""
@@ -133,8 +163,10 @@ class PublisherProcess(Process):
         chance = self._chance
         if chance.random() < 0.1:
             self._pause_s = chance.choice(PAUSES_S)
+        for path in list(self._paths.full.values()):
+            path.check_window(self.host.now)
         for _ in range(chance.choice((1, 1, 1, 6)) if self.is_user_active else 0):
-            if self.machine.room_bytes > 0:
+            if self.has_room:
                 self._publish(chance.randint(1, MAX_COUNT), chance.randint(8, MAX_SIZE))
         self.host.after(chance.expovariate(1.0 / self._pause_s), self._act)
 
@@ -142,9 +174,12 @@ class PublisherProcess(Process):
         frame = Published(self.machine.next_record, count, size)
         data = frame.first.to_bytes(8, "big").ljust(size, b"\0")
         self._frames[data[:8]] = frame
-        self._send(frame)
         self.host.observe(frame)
-        self._apply(self.machine.published(self.host.now, count, data))
+        link_copies = self.machine.published(self.host.now, count, data)
+        # The publish socket cannot leave out a withheld subscriber, so the others then get copies over their links.
+        if not self.machine.withheld.count:
+            self._send(frame)
+        self._apply(link_copies)
 
     def _send(self, frame: Published) -> None:
         for channel in self.channels.values():
@@ -170,6 +205,7 @@ class SubscriberProcess(Process):
         super().__init__(host)
         self.machine = self.machine_class(WINDOW_BYTES)
         self.are_handlers_stopped = False
+        self.max_pause_s = max(PAUSES_S)
         self._publisher = publisher
         self._in_flight: deque[int] = deque()
         self._chance = host.random("handlers")
@@ -218,14 +254,25 @@ class SubscriberProcess(Process):
                 self._in_flight.append(effect.frame.size)
                 self.machine.held_bytes += effect.frame.size
         self.host.observe(Heard(None, self.machine.expected or 0))
+        arrived = self.machine.take_arrival()
+        if arrived:
+            self._replies.send(Arrived(arrived))
 
     def _handle(self) -> None:
         if self._chance.random() < 0.1:
             self._pause_s = self._chance.choice(PAUSES_S)
         for _ in range(0 if self.are_handlers_stopped else self._chance.randint(1, 4)):
             if self._in_flight:
-                self.machine.released(self.host.now, self._in_flight.popleft())
-        self.host.after(self._chance.expovariate(1.0 / self._pause_s), self._handle)
+                self._release(self._in_flight.popleft())
+        pause_s = min(self._pause_s, self.max_pause_s)
+        self.host.after(self._chance.expovariate(1.0 / pause_s), self._handle)
+
+    def _release(self, size: int) -> None:
+        """Free the handlers' bytes. Like ``TopicFeed.release``, report that only if a report may have been withheld."""
+        if self.machine.is_full:
+            self.machine.released(self.host.now, size)
+        else:
+            self.machine.held_bytes -= size
 
 
 def _nothing(_now: float) -> None:
@@ -234,7 +281,8 @@ def _nothing(_now: float) -> None:
 
 # -- what must hold ----------------------------------------------------------------------------------------------------
 
-# Every record is delivered once and in order, or counted as lost; none is lost early.
+# Every record is delivered once and in order, or counted as lost; none is lost early. A subscriber that lags, but not
+# because of its handlers, loses only the frames that exceed the limit of the kept ones.
 
 MAX_IN_FLIGHT = 3 * WINDOW_BYTES + MAX_SIZE  # what had no place left, and what was buffered
 BLOCKED_LIMIT_S = 20.0  # a stopped subscriber is given up after 5 s; other faults may come on top
@@ -245,6 +293,7 @@ class Account(Struct):
 
     next_record: int | None = None  # delivered or lost so far: everything below
     has_lost_its_say: bool = False  # since it last had everything
+    may_be_skipped: bool = False  # it was full or has rejoined since it last had everything
     since: int = 1  # the record at which its latest subscription began
     starts: dict[int, None] = field(default_factory=dict)  # where the publisher has said that a subscription begins
     has_begun: bool = False  # what it heard has come through one of those: it may count what it misses
@@ -261,6 +310,7 @@ class Accounts(Checker):
         self._publisher = publisher
         self._end = 1
         self._times: dict[int, float] = {}  # of each record
+        self._costs: dict[int, int] = {}  # of each frame, by its first record
         self._room_at = 0.0
 
     def observed(self, host: Host, observation: Any) -> None:
@@ -269,6 +319,7 @@ class Accounts(Checker):
                 range(observation.first, observation.first + observation.count), self.world.now
             )
             self._end = observation.first + observation.count
+            self._costs[observation.first] = observation.size + FRAME_OVERHEAD_BYTES
         elif isinstance(observation, Subscribed):
             account = self.accounts.setdefault(observation.node_id, Account())
             if observation.is_new and observation.position > account.told:
@@ -278,20 +329,23 @@ class Accounts(Checker):
         elif isinstance(observation, Heard):
             self._heard(host, self.accounts.setdefault(host.name, Account()), observation)
         elif isinstance(observation, Position):
-            self._told(self.accounts[observation.node_id], observation.position)
+            self._told(self.accounts[observation.node_id], observation)
         elif isinstance(observation, SubscriberLagging):
             self._lagging(host, self.accounts[observation.node_id])
+        elif isinstance(observation, HandlersFull):
+            self.accounts.setdefault(observation.node_id, Account()).may_be_skipped = True
         elif isinstance(observation, Rejoined):
             account = self.accounts[observation.node_id]
             account.next_record, account.has_begun = None, False
             account.has_lost_its_say = True  # what is published between is not held for it
+            account.may_be_skipped = True
 
     def stepped(self) -> None:
         """The publisher holds no more than its window, and continues though a subscriber stops."""
         process = self._publisher.process
         if isinstance(process, PublisherProcess):
             self._demand(process.machine.held_bytes <= WINDOW_BYTES + MAX_SIZE, "holds more than its window")
-            if process.machine.room_bytes > 0:
+            if process.has_room:
                 self._room_at = self.world.now
             self._demand(self.world.now - self._room_at < BLOCKED_LIMIT_S, "a stopped subscriber stops the publisher")
         for host in self.world.hosts.values():
@@ -311,6 +365,8 @@ class Accounts(Checker):
             end = (account.next_record or 0) + effect.count
             # An answer to the subscription before this one may come late: then it begins where that one did.
             self._demand(account.has_lost_its_say or end <= account.since, "lost within the window", host)
+            may_lose = account.may_be_skipped or end <= account.since or self._exceeds_kept_limit(end - 1)
+            self._demand(may_lose, "lost what should have been kept", host)
             account.next_record = end
         elif account.next_record is None:
             account.next_record = heard.expected or None
@@ -318,10 +374,19 @@ class Accounts(Checker):
             self._demand(account.next_record == heard.expected, "what is lost is not counted", host)
         account.has_begun |= account.next_record in account.starts
 
-    def _told(self, account: Account, position: int) -> None:
+    def _exceeds_kept_limit(self, record: int) -> bool:
+        """Whether a record's frame and all later ones cost more than the publisher keeps."""
+        start = max(first for first in self._costs if first <= record)
+        return sum(cost for first, cost in self._costs.items() if first >= start) > KEPT_WINDOWS * WINDOW_BYTES
+
+    def _told(self, account: Account, report: Position) -> None:
+        position = report.position
+        if report.is_new:
+            account.since = max(account.since, position)
         if position > account.told:
             account.told, account.told_at = position, self.world.now
         account.has_lost_its_say &= position < self._end
+        account.may_be_skipped &= position < self._end
 
     def _lagging(self, host: Host, account: Account) -> None:
         behind_since = max(self._times.get(account.told, 0.0), account.told_at)
@@ -410,7 +475,10 @@ class BroadcastSubject(Subject):
             return ["there is no publisher"]
         publisher.is_user_active = False
         end = publisher.machine.next_record
-        behind = [p for p in others if isinstance(p, SubscriberProcess) and p.machine.expected != end]
+        subscribers = [process for process in others if isinstance(process, SubscriberProcess)]
+        for subscriber in subscribers:
+            subscriber.max_pause_s = SETTLED_PAUSE_S
+        behind = [subscriber for subscriber in subscribers if subscriber.machine.expected != end]
         found = [f"{p.host.name} is at {p.machine.expected} of {end}: neither delivered nor counted" for p in behind]
         if publisher.machine.held_bytes:
             found.append(f"{publisher.machine.held_bytes} bytes are held that everybody has")
@@ -492,10 +560,13 @@ class NamedPublisherProcess(PublisherProcess):
                 self.host.observe(Subscribed(effect.node_id, effect.position, is_new=False))
         self._apply(effects)
 
-    def _send(self, frame: Published) -> None:
-        if frame.first == 1:
+    def _publish(self, count: int, size: int) -> None:
+        if not self.machine.was_published_to:
             for name in self._by_pattern:
                 self._enlist(name, self.host.now)
+        super()._publish(count, size)
+
+    def _send(self, frame: Published) -> None:
         for name in self._by_name:
             self.channels[name].send(frame)
 

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import pytest
 
 from zmesh.messaging.protocol.kept_frames import HeldFrame
+from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherSignal, SendRepair, SubscriberLagging
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_HELD_FRAMES, TopicPublisher
 
 WINDOW = 1000
 
 
+def new_publisher(away: Collection[str] = ()) -> TopicPublisher:
+    paths = SubscriberPaths(WINDOW, LAG_LIMIT_S, away, reporting=("a", "b", "stopped", "well", "dead"))
+    return TopicPublisher(WINDOW, away=away, paths=paths)
+
+
 @pytest.fixture
 def publisher() -> TopicPublisher:
-    return TopicPublisher(WINDOW)
+    return new_publisher()
 
 
 def publish(publisher: TopicPublisher, count: int = 1, data: bytes = b"frame", now: float = 0.0) -> None:
@@ -135,7 +143,9 @@ def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames
     history = [HeldFrame(2 + number, 1, bytes([number]) * size, 0.0) for number in range(frames)]
     for frame in history:
         publish(publisher, 1, frame.data)
-    assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
+    # The frames have arrived, but the node's handlers are full. It first lags, and is then skipped.
+    publisher.receive_arrival(0.0, "a", publisher.next_record)
+    assert SubscriberLagging("a") in [effect for _, effect in told(publisher, 10.0)]
     whole = (SendRepair("a", tuple(frame.data for frame in history)),)
     first_answer = (NotifySubscriber("a", PublisherSignal.GONE, 2), *whole)
     assert publisher.receive_repair_request(20.0, "a", 1, history) == first_answer
@@ -146,18 +156,34 @@ def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames
 
 
 def test_a_subscriber_in_an_outage_gets_the_history_again_if_only_the_gone_signal_has_arrived() -> None:
-    publisher = TopicPublisher(WINDOW, away=["a"])
+    publisher = new_publisher(away=["a"])
     publisher.subscribe(0.0, "a")
     publish(publisher)
     history = [HeldFrame(2 + number, 1, bytes([number]), 0.0) for number in range(100)]
     for frame in history:
         publish(publisher, 1, frame.data)
-    assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
+    publisher.handle_timeout(LAG_LIMIT_S)
+    assert publisher.subscribers["a"].delivery.is_lagging
     publisher.drop_frames()
     whole = SendRepair("a", tuple(frame.data for frame in history))
     gone = NotifySubscriber("a", PublisherSignal.GONE, 2)
     assert publisher.receive_repair_request(20.0, "a", 1, history) == (gone, whole)
     assert publisher.receive_repair_request(21.0, "a", 2, history) == (whole,)
+
+
+def test_a_subscriber_that_lags_in_silence_gets_the_kept_frames_in_pages(publisher: TopicPublisher) -> None:
+    publisher.subscribe(0.0, "a")
+    frames = [bytes([number]) * (WINDOW // 2) for number in range(4)]
+    publish(publisher, 1, frames[0])
+    told(publisher, 10.0)
+    for data in frames[1:]:
+        publish(publisher, 1, data, now=10.0)
+    assert publisher.receive_repair_request(20.0, "a", 1) == (SendRepair("a", tuple(frames[:2])),)
+    for position in (2, 3):
+        assert not publisher.receive_position(20.0, "a", position)
+        assert publisher.next_page(20.0, "a") == (SendRepair("a", (frames[position],)),)
+    assert publisher.receive_position(20.0, "a", 5)
+    assert publisher.active() == ["a"]
 
 
 def test_where_nothing_is_held_everything_is_gone(publisher: TopicPublisher) -> None:
@@ -227,7 +253,7 @@ def test_a_lagging_subscriber_does_not_stop_publishing(publisher: TopicPublisher
 
 def test_a_subscriber_is_not_waited_for_once_it_is_away() -> None:
     away: list[str] = []
-    publisher = TopicPublisher(WINDOW, away=away)
+    publisher = new_publisher(away=away)
     publisher.subscribe(0.0, "dead")
     publish(publisher, 1, bytes(WINDOW))
     assert (publisher.room_bytes, publisher.acked) == (0, 1)

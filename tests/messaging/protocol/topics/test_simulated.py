@@ -39,9 +39,8 @@ def test_every_record_is_delivered_once_or_counted_as_lost(seed: int) -> None:
 class KnowsOnlySubscriptions(TopicPublisher):
     """Believes a control message of leaving that came late."""
 
-    def receive_position(self, now: float, node_id: str, position: int) -> None:
-        if node_id in self.subscribers:
-            super().receive_position(now, node_id, position)
+    def receive_position(self, now: float, node_id: str, position: int) -> bool:
+        return node_id not in self.subscribers or super().receive_position(now, node_id, position)
 
     def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         return super().receive_repair_request(now, node_id, position) if node_id in self.subscribers else ()
@@ -85,6 +84,12 @@ class ReleasesForTheFastest(TopicPublisher):
         self.subscribers = {name: everyone[name] for name in fastest}
         super().release()
         self.subscribers = everyone
+
+
+class KeepsNothing(TopicPublisher):
+    def release(self) -> None:
+        super().release()
+        self._kept.clear()
 
 
 class IgnoresGaps(TopicSubscriber[Published]):
@@ -135,6 +140,7 @@ class BeginsAtAnyFrame(TopicSubscriber[Published]):
         pytest.param(WaitsForEver, TopicSubscriber, "a stopped subscriber stops the publisher", id="lag limit"),
         pytest.param(CountsSilenceAsLag, TopicSubscriber, "had everything and lost its say", id="silence is not lag"),
         pytest.param(ReleasesForTheFastest, TopicSubscriber, "lost within the window", id="hold for the slowest"),
+        pytest.param(KeepsNothing, TopicSubscriber, "lost what should have been kept", id="keep for the lagging"),
         pytest.param(KnowsOnlySubscriptions, TopicSubscriber, "neither delivered nor counted", id="joins again"),
         pytest.param(TopicPublisher, IgnoresGaps, "not exactly once and in order", id="gap check"),
         pytest.param(TopicPublisher, CountsNothing, "not counted|not exactly once", id="count of the lost"),
