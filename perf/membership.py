@@ -55,7 +55,7 @@ ZMTP_CURVE_BYTES: Final = 35
 # This is the TCP/IP overhead per frame: the headers of one data packet and one ACK. It assumes IPv4 and TCP timestamps.
 TCP_IP_BYTES: Final = 104
 CERTIFICATE: Final = b"c" * 300  # the size of a real node certificate
-RECORD: Final = encode_record(replace(make_record("node", 0, "host"), sparse_heartbeats=True))
+RECORD: Final = encode_record(make_record("node", 0, "host"))
 SIZE_CACHE_ENTRIES: Final = 64
 LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings
 from zmesh.base.records import Accusation, Alive, Contact, Left, MemberEventKind, Removal
-from zmesh.registry.protocol.codec import encode_record
+from zmesh.registry.protocol.codec import decode_record, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
     BumpIncarnation,
@@ -160,7 +160,7 @@ class MembershipMesh:
         self.certificate = b""  # everybody's: the signer of a simulation needs none
         self.certificate_of: Callable[[str], bytes] = lambda node_id: self.certificate
         self.rulings_of: Callable[[Host], RulingStore | None] = lambda host: None
-        self.record_of: Callable[[str], bytes] = lambda node_id: b"the record of " + node_id.encode()
+        self.record_of: Callable[[str], bytes] = lambda node_id: encode_record(make_record(node_id, 0, "host"))
         self.machine_of: Callable[[str], str] = lambda node_id: ""  # each node has a machine of its own
         self.verify_s = 0.0  # what checking one statement of life costs a process; 0.0: nothing
         self.size_of: Callable[[Any], int] = frame_bytes
@@ -170,7 +170,7 @@ class MembershipMesh:
     def place(
         self, layout: Mapping[str, tuple[str, NodeKind]], released: Container[str] = (), revision: int = 0
     ) -> None:
-        """Give each node its machine and its kind. Otherwise all act as earlier versions, whose records say neither.
+        """Give each node its machine and its kind. Otherwise each is a server on a machine of its own.
 
         The ``released`` nodes have that ``revision``. By default they act as version 0.6, which knows no pauses.
         """
@@ -179,8 +179,8 @@ class MembershipMesh:
             kind = layout[node_id][1]
             record = make_record(node_id, 0, "host")
             is_sparse = kind is not NodeKind.EARLIER
-            if is_sparse:
-                record = replace(record, protocol_revision=revision if node_id in released else 11)
+            if node_id in released or not is_sparse:
+                record = replace(record, protocol_revision=revision)
             return encode_record(replace(record, client=kind is NodeKind.CLIENT, sparse_heartbeats=is_sparse))
 
         self.record_of = record_of
@@ -317,8 +317,11 @@ class MembershipProcess(MachineProcess):
     def leave(self, now: float) -> None:
         self.perform_all(self.machine.leave(now))
 
-    def update(self, now: float, record: bytes = b"new") -> None:
-        """Change this node's record."""
+    def update(self, now: float, record: bytes | None = None) -> None:
+        """Change this node's record. By default, only the record's version changes."""
+        if record is None:
+            first = decode_record(self.mesh.record_of(self.node_id))
+            record = encode_record(replace(first, version=self.machine.own.version + 1))
         self.perform_all(self.machine.restate(now, record=record))
 
     def move(self, now: float, address: str) -> None:
@@ -474,13 +477,6 @@ class MembershipSubject(Subject):
         return self.mesh.complaints()
 
 
-def _update_in_place(world: World, fault: Fault) -> None:
-    """A new version of the same record, which still says what kind of node it is."""
-    host = world.hosts[fault.hosts[0]]
-    if isinstance(host.process, MembershipProcess):
-        host.call(host.process.update, host.process.mesh.record_of(host.identity))
-
-
 def _scale_down(world: World, fault: Fault) -> Callable[[], None]:
     """Several nodes leave at once, and later join again."""
     leaving = fault.hosts[: len(world.hosts) // 3]
@@ -496,7 +492,6 @@ def _scale_down(world: World, fault: Fault) -> Callable[[], None]:
 class MachinesMembershipSubject(MembershipSubject):
     """Servers, clients and earlier versions on up to eight machines. With some seeds, the view is wide at times."""
 
-    kinds: ClassVar[Mapping[str, Begin]] = {**MembershipSubject.kinds, "update": _update_in_place}
     settings: ClassVar[Settings] = replace(
         MembershipSubject.settings, subject="membership-machines", nodes=12, settle_s=60.0
     )

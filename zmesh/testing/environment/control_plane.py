@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
+from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, RelayPart, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.node.control.member_events import MemberNotices
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, StandingNotice
@@ -81,6 +81,12 @@ def make_record(node_id: str, incarnation: int, address: str, version: int = 1) 
         publish_port=PUBLISH_PORT,
         has_policies=True,
         supports_activity=True,
+        supports_audit=True,
+        supports_rulings=True,
+        sparse_heartbeats=True,
+        relay_part=RelayPart.DECLINES,
+        replicas=(),
+        protocol_revision=11,
     )
 
 
@@ -91,7 +97,7 @@ def _initial_record(host: Host, incarnation: int, client: bool, zone: str) -> No
     first_on_machine = host.world.machine(host.name)[0]
     if first_on_machine is not host:
         record = replace(record, machine=first_on_machine.address)
-    return replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
+    return replace(record, client=client, zone=zone)
 
 
 class ControlFrame(Struct, frozen=True):
