@@ -22,7 +22,7 @@ from playwright.async_api import Browser, Page, Route, async_playwright
 import zmesh
 from zmesh.base.model import now_ms
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 IMAGES: Final = Path(__file__).parent / "images"
 CHROMIUM_FLAGS: Final = (

@@ -58,7 +58,7 @@ from zmesh.base.process.memory import rare_collections
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 STALLED_CLIENTS: Final = 10  # clients that never read
 IDLE_S: Final = 4.0

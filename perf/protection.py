@@ -21,9 +21,11 @@ from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
-from zmesh.security import AuditEntry, AuditEvent, Keystore, Verifier
+from zmesh.security import AuditEntry, AuditEvent
 from zmesh.security.auditing.log import AuditLog
+from zmesh.security.crypto.certificates import Verifier
 from zmesh.security.crypto.sealing import Sealer
+from zmesh.security.keystore import Keystore
 
 ROUNDS = 5
 ENTRIES = 20_000

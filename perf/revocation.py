@@ -27,7 +27,7 @@ from harness.usage import duration_values
 import zmesh
 from tests.subjects.revocation import RevocationMesh
 from zmesh.base.config import MembershipSettings
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.world import World
 

@@ -30,7 +30,9 @@ from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.base.system import raise_file_limit
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, PeerNotice
-from zmesh.security import Identity, Keystore, NodeKeys, Verifier
+from zmesh.security.crypto.certificates import Identity, Verifier
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 from zmesh.transport.port_block import bind_port_block
 
 # -- a process that hosts control planes -------------------------------------------------------------------------------

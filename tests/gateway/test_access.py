@@ -25,9 +25,8 @@ from zmesh.gateway.http.rest import BODY_IDLE_TIMEOUT_S
 from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.server import MAX_IDLE_ANONYMOUS, IdleConnections, ServerSettings, serving
 from zmesh.gateway.services.gateway import MAX_SENDER_AGENTS, TOKEN_CHECK_S
-from zmesh.security import Token
 from zmesh.security.crypto.keys import save
-from zmesh.security.tokens import TokenFile
+from zmesh.security.tokens import Token, TokenFile
 
 POLICY = b"""
 [visitors]

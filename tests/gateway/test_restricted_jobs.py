@@ -12,7 +12,7 @@ from tests.gateway.http.test_jobs import client, ids, open_office
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_authorization import Attempt
 from zmesh.node.network import node_of
-from zmesh.security import read_policy
+from zmesh.security.policy.parser import read_policy
 
 POLICY = b"""
 [servers]

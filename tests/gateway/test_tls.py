@@ -22,8 +22,8 @@ from tests.gateway.support.gateways import new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.gateway.server import BACKLOG, CertificateFiles, ServerSettings, WebCertificateRenewal, serving
-from zmesh.security import Keystore
 from zmesh.security.crypto.tls_certificates import WebAuthority
+from zmesh.security.keystore import Keystore
 
 OTHER = WebAuthority(b"another mesh", "other", "0" * 32)
 

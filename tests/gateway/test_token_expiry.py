@@ -13,7 +13,7 @@ from zmesh.base.model import now_ms
 from zmesh.frontend.token_expiry import CHECK_S
 from zmesh.gateway.metrics import exposition
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 from zmesh.tools.commands.doctor import check_tokens
 
 DAY_S = 86_400

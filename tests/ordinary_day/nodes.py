@@ -11,7 +11,7 @@ from zmesh.base.model import now_ms
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.node.clients.server import accepting_clients
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 _starts = {}
 _never_closed = AsyncExitStack()

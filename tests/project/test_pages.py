@@ -24,7 +24,7 @@ from tests.project.transcripts import follow_page
 from tests.tools.programs import PATIENCE_S, environment
 from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, read_settings_file
 from zmesh.base.sqlite.encryption import KEY_VARIABLE
-from zmesh.security import read_policy
+from zmesh.security.policy.parser import read_policy
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.options import Parser, add_flags
 

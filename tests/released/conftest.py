@@ -8,7 +8,7 @@ import pytest
 from tests.released.releases import VERSIONS, short_version
 from tests.released.stored_home import MESH
 from tests.support import SHIFTED_CLOCK
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.transport import connections  # imported now, or it would keep the patched clock for later tests
 
 DAY_S = 86_400

@@ -16,7 +16,7 @@ import zmesh
 from tests.released.test_format_3 import DAMAGE, status_when
 from tests.released.test_stored import MUCH_LATER, NEXT_DAY, PATIENCE_S, printed_by
 from tests.support.real_meshes import config, until
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 YEAR_S = 365 * 86_400
 

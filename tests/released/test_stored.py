@@ -11,7 +11,7 @@ import pytest
 
 import zmesh
 from tests.released.stored_home import ABSENT_AGENT, MESH, REMOTE_AGENT, config
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.tools import cli
 
 PATIENCE_S = 60.0  # the bound of a test that has failed

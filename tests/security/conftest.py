@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.security.makers import NOW, founded, joined
-from zmesh.security import IdentityLock, Keystore
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import IdentityLock
 
 NOBODY = 65534
 

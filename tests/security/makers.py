@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import KeystoreError
-from zmesh.security import Enrolment, Identity, Keystore, Verifier, make_request, open_answer, parse_join_string
+from zmesh.security import parse_join_string
+from zmesh.security.ca.enrolment import Enrolment, make_request, open_answer
+from zmesh.security.crypto.certificates import Identity, Verifier
+from zmesh.security.keystore import Keystore
 
 NOW = 1_700_000_000_000
 HOUR_MS = 3_600_000

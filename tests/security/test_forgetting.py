@@ -10,14 +10,16 @@ from msgspec.structs import replace
 import zmesh
 from zmesh.base.model import now_ms
 from zmesh.node.admin.witness import MAX_EPHEMERAL_LOGS, SignedLogs
-from zmesh.security import Enrolment, Keystore, NodeKeys, Verifier, make_request, open_answer
 from zmesh.security import parse_join_string as parse
 from zmesh.security.auditing.verify import Checkpoint
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import DAY_MS
+from zmesh.security.ca.enrolment import Enrolment, make_request, open_answer
 from zmesh.security.ca.former_names import FormerNames
 from zmesh.security.ca.name_reuse import NameReuse
-from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.crypto.certificates import Verifier, is_ephemeral
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 
 pytestmark = pytest.mark.computes
 ADDRESSES = ["tcp://127.0.0.1:1"]

@@ -29,8 +29,10 @@ from tests.security.makers import (
 )
 from zmesh import NetworkConfig
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
-from zmesh.security import IdentityLock, Keystore, NodeKeys, RunningNode, default_node_name, parse_join_string
-from zmesh.security.crypto.keys import IdentityFile, save, signing_public_of
+from zmesh.security import parse_join_string
+from zmesh.security.crypto.keys import IdentityFile, NodeKeys, save, signing_public_of
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import IdentityLock, RunningNode, default_node_name
 from zmesh.tools import main as shell
 from zmesh.tools import node
 

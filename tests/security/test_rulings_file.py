@@ -22,20 +22,14 @@ from tests.security.makers import (
     verifier_of,
 )
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.security import (
-    BroadcastSigner,
-    CertificateRefused,
-    Identity,
-    Keystore,
-    PolicyError,
-    UnknownNode,
-    Verifier,
-    key_label,
-    revocations,
-)
+from zmesh.security import PolicyError, UnknownNode
+from zmesh.security.ca.administration import key_label, revocations
 from zmesh.security.ca.authority import DELEGATION_LIFE_MS
+from zmesh.security.crypto.certificates import BroadcastSigner, Identity, Verifier
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.signed import PolicyOrder, sign_policy
 from zmesh.security.policy.terms import TERM_SIZE
+from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
 

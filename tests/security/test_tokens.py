@@ -12,9 +12,8 @@ import pytest
 import zmq
 
 from zmesh import KeystoreError, UsageError
-from zmesh.security import Token, Tokens
 from zmesh.security.crypto.keys import save
-from zmesh.security.tokens import MAX_TOKENS, TokenFile, limits_of
+from zmesh.security.tokens import MAX_TOKENS, Token, TokenFile, Tokens, limits_of
 
 
 def test_a_token_is_found_until_it_expires_or_is_revoked(tmp_path: Path) -> None:

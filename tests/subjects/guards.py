@@ -35,7 +35,8 @@ from tests.gateway.support.simulated import Desk
 from zmesh import AgentMessage, AgentNetwork, Capability, NetworkConfig
 from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.security import Act, Tokens
+from zmesh.security import Act
+from zmesh.security.tokens import Tokens
 from zmesh.testing.scenario import Draw, Settings, Subject
 from zmesh.testing.simulation import Place, program
 from zmesh.testing.storage.commit_log import HEADER

@@ -22,8 +22,9 @@ from tests.subjects.topic_plans import FaultPlan, Plan, Style, Trouble, draw_pla
 from tests.support.held_bytes import held_bytes
 from tests.support.real_meshes import node_of
 from zmesh.base.config import PLAIN_SETTINGS
-from zmesh.testing import CoroutineProcess, Host, Place, Rule, Settings, Stream, Subject, World
+from zmesh.testing import CoroutineProcess, Host, Place, Rule, Settings, Subject, World
 from zmesh.testing.conditions import between
+from zmesh.testing.connections import Stream
 from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame
 from zmesh.testing.environment.node import SimulatedPlanes
 from zmesh.testing.scenario import rest_of

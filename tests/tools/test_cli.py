@@ -38,7 +38,7 @@ from tests.tools.programs import (
 )
 from zmesh.base.model import now_ms
 from zmesh.registry.member_table import MeshMemberTable
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from tests.tools.programs import Program, config_of, soon, start_node
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 JOBS = """
 import ctypes, os, pathlib, zmesh

@@ -31,7 +31,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.statistics import Counters
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.admission import HOLD_S, AllowList, ZapHandler
-from zmesh.security import Identity, Verifier
+from zmesh.security.crypto.certificates import Identity, Verifier
 from zmesh.transport import zeromq
 from zmesh.transport.connections import RETRY, NodeTransports
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState, Transport

@@ -28,7 +28,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.node.control.admission import HOLD_S
-from zmesh.security import Identity
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES, ListenerProof, hello_bytes
 from zmesh.security.crypto.tls_certificates import fingerprint_of_certificate
 from zmesh.transport import tls

@@ -22,7 +22,7 @@ from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, spin_loop, until
 from zmesh.base.system import open_memory_file, raise_file_limit
-from zmesh.security import Identity
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.security.crypto.keys import z85_decode
 from zmesh.transport.connections import RETRY

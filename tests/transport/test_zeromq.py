@@ -27,7 +27,7 @@ from tests.transport.ends import PATIENCE_S, StoppedClock, until
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.errors import AddressInUse, ConfigurationError
-from zmesh.security import Identity
+from zmesh.security.crypto.certificates import Identity
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState
 from zmesh.transport.port_block import CURVE_BYTES, bind_port_block
 from zmesh.transport.zeromq import (

@@ -39,7 +39,10 @@ from zmesh.tools.framework.output import clock_time, decision_reports, unreached
 from zmesh.tools.framework.times import past_time
 
 if TYPE_CHECKING:
-    from zmesh.security import AuditEntry, AuditFindings, AuditQuery, AuditVerdict, Keystore, Reach
+    from zmesh.security.auditing.log import AuditEntry, AuditFindings, AuditQuery
+    from zmesh.security.auditing.verify import AuditVerdict
+    from zmesh.security.keystore import Keystore
+    from zmesh.security.propagation import Reach
 
 logger = logging.getLogger("zmesh.audit")
 

@@ -39,7 +39,10 @@ from zmesh.tools.framework.options import (
 from zmesh.tools.framework.output import clock_time, decision_reports, table, unreached_reports, warning_reports
 
 if TYPE_CHECKING:
-    from zmesh.security import Administration, InventoryListing, Machine, Outcome, Reach, Ruling
+    from zmesh.security.ca.administration import Administration, Outcome
+    from zmesh.security.ca.inventory import InventoryListing, Machine
+    from zmesh.security.propagation import Reach
+    from zmesh.security.protocol.rulings import Ruling
 
 DEFAULT_MESH = "default"
 NO_NODE = "no node is running on this machine, or none responds: start 'zmesh-node'"

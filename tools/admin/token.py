@@ -36,7 +36,7 @@ from zmesh.tools.framework.options import (
 from zmesh.tools.framework.output import clock_time, table, warning_reports
 
 if TYPE_CHECKING:
-    from zmesh.security import Token, Tokens
+    from zmesh.security.tokens import Token, Tokens
 
 VALID_S: Final = 30 * 24 * 3600.0
 REPEATED: Final = {"action": "append", "default": []}

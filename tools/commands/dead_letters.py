@@ -45,12 +45,10 @@ from zmesh.tools.framework.options import (
 from zmesh.tools.framework.output import clock_time, damage_reports, payload_text, unreached_reports
 
 if TYPE_CHECKING:
-    from zmesh import (
-        DeadLetter,
-        StoredDeadLetters,
-    )
+    from zmesh import DeadLetter
+    from zmesh.messaging.durable.stopped_node import StoredDeadLetters
     from zmesh.node.files.file_service import FileClient
-    from zmesh.security import Keystore
+    from zmesh.security.keystore import Keystore
 
 # An error message lists at most this many numbers of dead letters.
 MAX_NAMED: Final = 20

@@ -185,7 +185,7 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
 
 async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> None:
     """Wait until no other process has this node's name. After a restart, the old process leaves a moment later."""
-    from zmesh.security import Keystore
+    from zmesh.security.keystore import Keystore
 
     keystore = Keystore(config.home, config.mesh_name)
     loop = asyncio.get_running_loop()
@@ -205,7 +205,8 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
 
 def _config(settings: ClientSettings, name: str) -> NetworkConfig:
     """Configure a node named MACHINE/ASSISTANT. Unlike a client, it keeps its keys and messages across restarts."""
-    from zmesh.security import Keystore, default_node_name
+    from zmesh.security.keystore import Keystore
+    from zmesh.security.node_identities import default_node_name
 
     config = settings.network_config()
     keystore = Keystore(config.home, config.mesh_name)

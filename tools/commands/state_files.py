@@ -16,7 +16,7 @@ from zmesh.tools.framework.options import SWITCH, Argument, ClientSettings, disk
 from zmesh.tools.framework.output import damage_reports
 
 if TYPE_CHECKING:
-    from zmesh.security import StateFiles
+    from zmesh.security.node_identities import StateFiles
 
 
 # ``state backup`` and ``state restore`` share these arguments.

@@ -44,7 +44,7 @@ from zmesh.tools.framework.console import Report
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
-    from zmesh.security import Keystore
+    from zmesh.security.keystore import Keystore
 
 T = TypeVar("T")
 

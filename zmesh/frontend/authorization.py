@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.base.process.tasks import Tasks
     from zmesh.frontend.token_expiry import ExpiryMonitor
-    from zmesh.security import Token, Tokens
+    from zmesh.security.tokens import Token, Tokens
 
 # The tokens of clients with open requests or subscriptions are checked again at this interval.
 TOKEN_POLL_S: Final = 1.0

@@ -16,8 +16,8 @@ from weakref import WeakKeyDictionary, WeakSet
 from zmesh import AgentNetwork, IncidentKind, KeystoreError
 from zmesh.base.model import now_ms
 from zmesh.node.network import node_of
-from zmesh.security import Token, Tokens
 from zmesh.security.protocol.chains import show_span
+from zmesh.security.tokens import Token, Tokens
 
 logger = logging.getLogger("zmesh.gateway")
 

@@ -28,7 +28,7 @@ from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
 from zmesh.frontend.token_expiry import expiring_tokens
 from zmesh.node.network import node_of
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry

@@ -25,10 +25,12 @@ from zmesh.messaging.durable.tables import MessageStorage
 from zmesh.node.revival.machine_home import MachineHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
-from zmesh.security import Authority, Identity, RunningNode
 from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.authority import Authority
 from zmesh.security.ca.inventory import Inventory
+from zmesh.security.crypto.certificates import Identity
+from zmesh.security.node_identities import RunningNode
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory

@@ -19,7 +19,7 @@ from zmesh.node.peer_cache import PeerCache
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
-from zmesh.security import RunningNode
+from zmesh.security.node_identities import RunningNode
 
 # At most this many nodes of this machine are dialled at the start. One is enough, but some may be shutting down.
 MAX_LOCAL_NODES: Final = 8

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from zmesh.security import Identity, StateFiles
+from zmesh.security.crypto.certificates import Identity
+from zmesh.security.node_identities import StateFiles
 
 # The stores are loaded only on first use (see ``zmesh/state/lazy_start.py``).
 if TYPE_CHECKING:

@@ -17,10 +17,9 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from zmesh.errors import ProtocolViolation
-from zmesh.security import Authority
 from zmesh.security.auditing.log import AuditEntry, LogEnd
 from zmesh.security.ca.administration import Administration
-from zmesh.security.ca.authority import IssuedCertificate
+from zmesh.security.ca.authority import Authority, IssuedCertificate
 from zmesh.security.crypto.certificates import Verifier, encode_chain, is_ephemeral, sign
 from zmesh.security.crypto.keys import signing_public_of
 from zmesh.security.policy.enforcer import machine_of

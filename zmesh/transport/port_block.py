@@ -18,7 +18,7 @@ from zmesh.base.process.forks import listening_ports
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.system import PORT_TAKEN_ERRORS
 from zmesh.errors import AddressInUse
-from zmesh.security import Identity
+from zmesh.security.crypto.certificates import Identity
 from zmesh.transport.zeromq import (
     BLOCK_STEP,
     LISTENER_EVENTS,

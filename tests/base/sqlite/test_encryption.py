@@ -16,7 +16,8 @@ from zmesh import JournalError, UsageError, back_up_state, restore_state
 from zmesh.base.sqlite.encryption import KEY, KEY_VARIABLE, find_key
 from zmesh.base.sqlite.files import connect
 from zmesh.base.sqlite.journal import Journal, wait_for
-from zmesh.security import AuditEntry, AuditEvent, Keystore
+from zmesh.security import AuditEntry, AuditEvent
+from zmesh.security.keystore import Keystore
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
 SECRET = b"the secret of the house"

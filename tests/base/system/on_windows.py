@@ -21,8 +21,8 @@ from zmesh.base.system.windows.api import advapi32, check, kernel32
 from zmesh.errors import KeystoreError
 from zmesh.node.clients.server import accepting_clients
 from zmesh.node.files.backup import back_up_machine
-from zmesh.security import Keystore
 from zmesh.security.crypto.keys import FileLock, read_private, write_private
+from zmesh.security.keystore import Keystore
 from zmesh.tools.cli import main
 from zmesh.tools.node_agents import load_definitions
 

@@ -21,7 +21,7 @@ from tests.support.downloads import installed_prometheus
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop
 from zmesh import Agent
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 pytestmark = pytest.mark.system
 

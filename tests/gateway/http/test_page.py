@@ -19,7 +19,8 @@ from tests.gateway.support.strange_agent import SCRIPT
 from tests.tools.programs import run, start_node
 from zmesh.base.model import MeshStatus, NodeInfo, NodeStatus, now_ms
 from zmesh.gateway.services.mesh_view import LiveMesh, LiveNode, NodeRates
-from zmesh.security import AuditEntry, AuditEvent, Keystore
+from zmesh.security import AuditEntry, AuditEvent
+from zmesh.security.keystore import Keystore
 
 pytestmark = pytest.mark.system
 

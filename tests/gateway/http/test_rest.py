@@ -20,7 +20,7 @@ from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.base.config import JOINED_LAST
 from zmesh.base.model import now_ms
 from zmesh.gateway.http.sse import KEEPALIVE_S
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node_prompt import run_line
 

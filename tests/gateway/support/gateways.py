@@ -17,7 +17,7 @@ from zmesh import AgentNetwork
 from zmesh.base.model import now_ms
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 
 def new_token(network: AgentNetwork, name: str | None = None, **terms: Any) -> str:

@@ -14,7 +14,7 @@ from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.base.model import now_ms
 from zmesh.gateway import app
 from zmesh.gateway.limits import Limits
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 from zmesh.testing import Simulation, direct
 
 LONGEST_S = 2000.0  # of simulated time, for one test

@@ -10,7 +10,7 @@ from tests.gateway.support.simulated import at_desk
 from zmesh.base.model import now_ms
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.zeromq.server import ZeromqFrontend
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 HEARTBEAT = [b"MDPW02", b"\x05"]
 

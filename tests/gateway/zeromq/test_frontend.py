@@ -21,7 +21,7 @@ from zmesh.gateway.limits import MIB, Limits
 from zmesh.gateway.zeromq import session, workers
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.patterns import AsyncMajordomoClient, AsyncMajordomoWorker
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 from zmesh.serialization.encoding import PACKED_MARK
 from zmesh.tools.node_agents import echo_definition
 from zmesh.tools.node_lifecycle import register

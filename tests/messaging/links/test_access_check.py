@@ -21,8 +21,8 @@ from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.control_codec import RefusalReport
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_failure
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.security import read_policy
 from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.parser import read_policy
 
 POLICY = read_policy(
     b"""

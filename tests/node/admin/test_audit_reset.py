@@ -13,8 +13,8 @@ from tests.support.real_meshes import PATIENCE_S, in_loop, node_of, until
 from tests.tools.programs import run_here
 from zmesh.base.model import now_ms
 from zmesh.errors import ProtocolViolation, Refused, UsageError
-from zmesh.security import Keystore
 from zmesh.security.auditing.reset import read_log_reset, sign_log_reset
+from zmesh.security.keystore import Keystore
 
 FIRST = "default/audit/000000000001.jsonl"
 

@@ -8,7 +8,8 @@ from tests.security.real.test_revoked import machines
 from tests.support.real_meshes import Mesh, in_loop, node_of
 from zmesh.messaging.protocol.control_codec import AskAudit
 from zmesh.node.admin.audit_search import MAX_FOUND, MORE
-from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditFindings, AuditQuery
+from zmesh.security import AuditEntry, AuditEvent, AuditFindings, AuditQuery
+from zmesh.security.auditing.log import AuditFiles
 
 POLICY = b"""
 [hubs]

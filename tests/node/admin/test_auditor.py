@@ -3,7 +3,8 @@
 import pytest
 
 from tests.support.real_meshes import Mesh, in_loop, node_of, until
-from zmesh.security import AuditEvent, Keystore
+from zmesh.security import AuditEvent
+from zmesh.security.keystore import Keystore
 from zmesh.testing import inspect_node
 
 OPEN = b'[everyone]\nmay.do = "everything"\n'

@@ -12,7 +12,7 @@ from perf.harness.servers import node_port
 from tests.support.real_meshes import in_loop, node_of, until
 from zmesh.base.model import now_ms
 from zmesh.base.records import contact_of
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 REASON = "laptop can connect to this node, but does not respond"
 HOUR_MS = 3_600_000

@@ -5,7 +5,9 @@ import aiohttp
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.support.real_meshes import in_loop
 from zmesh.node.admin.refusals import BURST_ENTRIES, ENTRY_INTERVAL_S, FrontendRefusal, RefusalCounter
-from zmesh.security import AuditQuery, Keystore, Tokens
+from zmesh.security import AuditQuery
+from zmesh.security.keystore import Keystore
+from zmesh.security.tokens import Tokens
 
 POLICY = b'[desks]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\nmay.ask = ["map"]'
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.node.control.mesh import Node, has_reported_all, wait_for
 from zmesh.base.config import PRESETS
 from zmesh.base.model import now_ms
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 
 def main(home: str, mesh: str, name: str, own_port: str, port: str) -> None:

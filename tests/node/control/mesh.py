@@ -24,7 +24,10 @@ from zmesh.base.model import now_ms
 from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord, RelayPart
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PeerNotice
-from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
+from zmesh.security.ca.authority import Authority
+from zmesh.security.crypto.certificates import Identity, Verifier
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 from zmesh.transport.port_block import bind_port_block
 
 if TYPE_CHECKING:

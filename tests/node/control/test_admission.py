@@ -32,9 +32,16 @@ from zmesh.node.control.connections import client_socket
 from zmesh.registry.protocol.codec import decode_handshake, encode_handshake, encode_membership
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import Heartbeat, Proposal, ViewNotice
-from zmesh.security import Identity, NodeKeys, Verifier
-from zmesh.security.crypto.certificates import Certificate, StatementSigner, decode_chain, encode_chain, sign
-from zmesh.security.crypto.keys import signing_public_of, z85_decode
+from zmesh.security.crypto.certificates import (
+    Certificate,
+    Identity,
+    StatementSigner,
+    Verifier,
+    decode_chain,
+    encode_chain,
+    sign,
+)
+from zmesh.security.crypto.keys import NodeKeys, signing_public_of, z85_decode
 
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 86_400_000

@@ -20,9 +20,10 @@ from zmesh.base.model import now_ms
 from zmesh.node import real_identity
 from zmesh.node.control.handshake.enrolment import SPARE_AFTER_S, enrol
 from zmesh.node.real_environment import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
-from zmesh.security import IdentityLock, Keystore, NodeKeys, parse_join_string
-from zmesh.security.crypto.keys import FileLock
-from zmesh.security.node_identities import GUARD
+from zmesh.security import parse_join_string
+from zmesh.security.crypto.keys import FileLock, NodeKeys
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import GUARD, IdentityLock
 
 
 @pytest.fixture

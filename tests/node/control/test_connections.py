@@ -37,7 +37,7 @@ from zmesh.registry.protocol.messages import (
     ViewRequest,
     ViewUpdate,
 )
-from zmesh.security import Verifier
+from zmesh.security.crypto.certificates import Verifier
 from zmesh.transport.interfaces import ControlAddress
 
 PLAIN = Contact("b", 5, ("127.0.0.1",), 7650, "")

@@ -37,7 +37,10 @@ from zmesh.node.control.handshake.enrolment import enrol, renew
 from zmesh.node.environment import CertificateIssuer
 from zmesh.node.real_environment import INVALID_INTERVAL_S, CertificateRenewal
 from zmesh.registry.protocol.codec import decode_answer
-from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security import Invitation, parse_join_string
+from zmesh.security.ca.enrolment import make_request, open_answer
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import StoredNode
 
 HOUR_MS = 3_600_000

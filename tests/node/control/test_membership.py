@@ -31,7 +31,7 @@ from zmesh.node.control.thread import ControlLoop
 from zmesh.registry.protocol import view
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import ProbeOutcome
-from zmesh.security import Verifier
+from zmesh.security.crypto.certificates import Verifier
 from zmesh.transport.interfaces import ControlAddress
 
 NODES = 10

@@ -29,8 +29,9 @@ from zmesh.node.control.admission import (
     ZapHandler,
 )
 from zmesh.node.control.connections import Reactor
-from zmesh.security import CertificateRefused, NodeKeys, Verifier
-from zmesh.security.crypto.keys import z85_decode, z85_encode
+from zmesh.security.crypto.certificates import Verifier
+from zmesh.security.crypto.keys import NodeKeys, z85_decode, z85_encode
+from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.transport.zeromq import OK, REFUSED, RETRY, ZAP_DOMAINS, ZAP_ENDPOINT, MonitorEvent, has_input
 
 INTRODUCTION, CONTROL, DATA, PUBLISH = ZAP_DOMAINS

@@ -25,8 +25,9 @@ from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.files.restore import restore_machine
-from zmesh.security import Keystore, Tokens
 from zmesh.security.backup_file import BackupEntry, BackupHeader, BackupReader, BackupWriter
+from zmesh.security.keystore import Keystore
+from zmesh.security.tokens import Tokens
 
 
 def back_up(home: Path, file: Path) -> Path:

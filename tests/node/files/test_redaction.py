@@ -10,7 +10,7 @@ import pytest
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.node.files.redaction import StoppedFiles
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.state.protocol.anti_entropy_codec import encode_context, encode_items
 from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, ItemRow

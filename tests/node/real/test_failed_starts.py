@@ -15,7 +15,7 @@ from tests.support.real_meshes import config, in_loop
 from tests.tools.programs import Program, slow
 from zmesh.base.model import now_ms
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 STEPS = [
     "node.control.connections:Reactor.__init__",

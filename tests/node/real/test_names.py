@@ -13,7 +13,7 @@ from tests.security.real.test_revoked import sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from zmesh.base.model import now_ms
 from zmesh.node.real_environment import take_identity
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 POLICY = """
 [servers]

@@ -11,7 +11,7 @@ from tests.node.real.test_stopped_nodes import strand
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.tasks import cancel_and_wait
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.state.weak.store import WeakStore
 from zmesh.tools.framework.options import join_beside_local_nodes
 

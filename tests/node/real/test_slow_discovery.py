@@ -11,7 +11,7 @@ import pytest
 import zmesh
 from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of, until
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 WORKER = """
 import asyncio, sys, zmesh

@@ -18,9 +18,11 @@ from tests.security.makers import NOW, YEAR_MS, founded, small_disk
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.messaging.durable.tables import MESSAGES_FILE
-from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditQuery, AuditVerdict, IdentityLock, Keystore
-from zmesh.security.auditing.log import MAX_PENDING, MAX_TEXT, AuditLog, LogEnd
+from zmesh.security import AuditEntry, AuditEvent, AuditQuery, AuditVerdict
+from zmesh.security.auditing.log import MAX_PENDING, MAX_TEXT, AuditFiles, AuditLog, LogEnd
 from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import IdentityLock
 from zmesh.state.weak.tables import SHARDS_FILE
 
 Claim = Callable[..., IdentityLock]

@@ -13,10 +13,13 @@ from pathlib import Path
 
 from tests.security.makers import ADDRESSES, HOUR_MS, NOW
 from zmesh.errors import InvitationError
-from zmesh.security import Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security import parse_join_string
 from zmesh.security.ca import authority as authority_module
 from zmesh.security.ca.authority import AuthorityStore
+from zmesh.security.ca.enrolment import make_request, open_answer
 from zmesh.security.crypto.certificates import decode_chain
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 
 PATIENCE_S = 50.0  # for the ledger's lock: it has no queue, so the others may do all their work first
 

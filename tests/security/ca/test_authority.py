@@ -16,12 +16,13 @@ from msgspec.structs import replace
 
 from tests.security.makers import ADDRESSES, DAY_MS, HOUR_MS, NOW, YEAR_MS, enrolled, founded, identity_of, verifier_of
 from zmesh.errors import InvitationError, KeystoreError, UsageError
-from zmesh.security import Authority, EnrolAnswer, Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security import parse_join_string
 from zmesh.security.ca import authority as authority_module
-from zmesh.security.ca.authority import AuthorityRecords, AuthorityStore, NameTaken
-from zmesh.security.ca.enrolment import EnrolRequest, Invitation, seal_answer
+from zmesh.security.ca.authority import Authority, AuthorityRecords, AuthorityStore, NameTaken
+from zmesh.security.ca.enrolment import EnrolAnswer, EnrolRequest, Invitation, make_request, open_answer, seal_answer
 from zmesh.security.crypto.certificates import decode_chain
-from zmesh.security.crypto.keys import FileLock, new_curve_secret, z85_encode
+from zmesh.security.crypto.keys import FileLock, NodeKeys, new_curve_secret, z85_encode
+from zmesh.security.keystore import Keystore
 from zmesh.security.protocol.chains import MAX_ROLE_LENGTH
 
 ROOT = Path(__file__).parents[3]

@@ -8,8 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from zmesh.errors import InvitationError, KeystoreError, ProtocolViolation, UsageError
-from zmesh.security import Keystore, NodeKeys, Verifier, make_request, open_answer, parse_join_string
+from zmesh.security import parse_join_string
+from zmesh.security.ca.enrolment import make_request, open_answer
 from zmesh.security.ca.inventory import is_withdrawn
+from zmesh.security.crypto.certificates import Verifier
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.enforcer import certified_roles
 
 NOW = 1_700_000_000_000

@@ -7,9 +7,8 @@ import copy
 import pytest
 
 from tests.security.crypto.diallers import CarelessDialler, proof
-from zmesh.security import NodeKeys
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
-from zmesh.security.crypto.keys import z85_decode
+from zmesh.security.crypto.keys import NodeKeys, z85_decode
 
 NAME = b"test 1\n"
 HERE, ELSEWHERE = bytes(32), b"\x01" * 32  # what tells two connections apart

@@ -19,15 +19,16 @@ from hypothesis import strategies as st
 from zmq.utils import z85
 
 from zmesh.errors import KeystoreError
-from zmesh.security import NodeKeys, fingerprint_of
 from zmesh.security.crypto import keys
 from zmesh.security.crypto.keys import (
     AuthorityFile,
     FileLock,
     MeshFile,
+    NodeKeys,
     check_directory,
     curve_public_of,
     explained,
+    fingerprint_of,
     holder_of,
     load,
     mesh_id_of,

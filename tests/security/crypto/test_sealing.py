@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tests.security.makers import NOW, YEAR_MS, founded, verifier_of
 from zmesh import Refused, UsageError
-from zmesh.security import IdentityLock, Keystore, Verifier
+from zmesh.security.crypto.certificates import Verifier
 from zmesh.security.crypto.sealing import (
     MAGIC,
     MAX_READERS,
@@ -23,6 +23,8 @@ from zmesh.security.crypto.sealing import (
     purpose_of_value,
     sealed_purpose,
 )
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import IdentityLock
 
 Claim = Callable[..., IdentityLock]
 DATA = b"the code of the door is 1234"

@@ -15,21 +15,15 @@ import pytest
 
 from tests.security.makers import ADDRESSES, HOUR_MS, NOW, founded, identity_of, joined
 from zmesh.errors import NetworkError
-from zmesh.security import (
-    EnrolAnswer,
-    Enrolment,
-    Identity,
-    Keystore,
-    NodeKeys,
-    make_request,
-    open_answer,
-    parse_join_string,
-)
+from zmesh.security import parse_join_string
 from zmesh.security.ca import authority as authority_module
 from zmesh.security.ca import enrolment as invitations
 from zmesh.security.ca.authority import AuthorityStore
+from zmesh.security.ca.enrolment import EnrolAnswer, Enrolment, make_request, open_answer
 from zmesh.security.crypto import certificates, keys
-from zmesh.security.crypto.keys import AuthorityFile, IdentityFile, MeshFile, load, z85_decode
+from zmesh.security.crypto.certificates import Identity
+from zmesh.security.crypto.keys import AuthorityFile, IdentityFile, MeshFile, NodeKeys, load, z85_decode
+from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import StoredNode
 
 

@@ -9,8 +9,8 @@ import pytest
 from tests.security.crypto.test_sealing import DATA, Claim, Members
 from tests.security.makers import NOW, verifier_of
 from zmesh import Refused
-from zmesh.security import Keystore
 from zmesh.security.crypto.session_keys import MAX_CACHED_KEYS, SESSION_MAGIC, SessionKey, SessionKeyCache
+from zmesh.security.keystore import Keystore
 
 
 @pytest.fixture

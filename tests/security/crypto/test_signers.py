@@ -12,8 +12,8 @@ from nacl.exceptions import BadSignatureError
 from tests.security.makers import NOW, YEAR_MS, founded, identity_of, joined, verifier_of
 from zmesh.base.records import Accusation, AccusationReason, Alive, Contact, Left
 from zmesh.registry.protocol.messages import signed
-from zmesh.security import BroadcastSigner, Identity, StatementSigner
 from zmesh.security.crypto import certificates
+from zmesh.security.crypto.certificates import BroadcastSigner, Identity, StatementSigner
 from zmesh.security.crypto.keys import signing_public_of
 
 

@@ -18,11 +18,19 @@ from nacl.public import PrivateKey, SealedBox
 from nacl.secret import SecretBox
 from nacl.signing import VerifyKey
 
-from zmesh.security import Invitation, NodeKeys, Verifier, fingerprint_of, make_request, parse_join_string
+from zmesh.security import Invitation, parse_join_string
 from zmesh.security.auditing.verify import read_checkpoint
-from zmesh.security.ca.enrolment import make_join_string
-from zmesh.security.crypto.certificates import encode_chain, sign
-from zmesh.security.crypto.keys import curve_public_of, mesh_id_of, signing_public_of, z85_decode, z85_encode
+from zmesh.security.ca.enrolment import make_join_string, make_request
+from zmesh.security.crypto.certificates import Verifier, encode_chain, sign
+from zmesh.security.crypto.keys import (
+    NodeKeys,
+    curve_public_of,
+    fingerprint_of,
+    mesh_id_of,
+    signing_public_of,
+    z85_decode,
+    z85_encode,
+)
 from zmesh.security.crypto.sealing import Sealer, purpose_of_message
 from zmesh.security.crypto.session_keys import SessionKeyCache
 from zmesh.security.protocol.amendments import Amendment

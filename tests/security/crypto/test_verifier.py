@@ -13,12 +13,12 @@ from nacl.signing import SigningKey
 
 from tests.security.makers import DAY_MS, NOW, YEAR_MS, founded, identity_of, joined, verifier_of
 from zmesh.errors import Refused
-from zmesh.security import CertificateRefused, Identity, Keystore, NodeKeys
 from zmesh.security.crypto import certificates as encoding
-from zmesh.security.crypto.certificates import MAX_CHAIN_BYTES
-from zmesh.security.crypto.keys import z85_decode
+from zmesh.security.crypto.certificates import MAX_CHAIN_BYTES, Identity
+from zmesh.security.crypto.keys import NodeKeys, z85_decode
+from zmesh.security.keystore import Keystore
 from zmesh.security.protocol import chains as trust
-from zmesh.security.protocol.chains import Certificate
+from zmesh.security.protocol.chains import Certificate, CertificateRefused
 
 
 @pytest.fixture(scope="module")

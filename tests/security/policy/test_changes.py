@@ -15,11 +15,13 @@ from hypothesis import strategies as st
 from tests.security.policy.test_enforcer import Mesh
 from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
-from zmesh.security import Act, PolicyError, ask_policy, compare_policies, parse_sentence, read_policy
+from zmesh.security import Act, PolicyError
+from zmesh.security.policy.diff import compare_policies
 from zmesh.security.policy.dry_run import MARK, join_texts, split_text, texts_of
 from zmesh.security.policy.history import MAX_VERSIONS
-from zmesh.security.policy.parser import MAX_POLICY_BYTES
+from zmesh.security.policy.parser import MAX_POLICY_BYTES, read_policy
 from zmesh.security.policy.rules import PatternIndex, covers, overlaps, words_of
+from zmesh.security.policy.sentences import ask_policy, parse_sentence
 
 HUBS = '[hubs]\nroles = ["hub"]\nmay.do = "everything"\n'
 

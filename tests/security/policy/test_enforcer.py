@@ -9,8 +9,8 @@ import pytest
 from tests.security.makers import NOW, YEAR_MS, enrolled, identity_of, verifier_of
 from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
-from zmesh.security import Keystore
 from zmesh.security.crypto.sealing import MAGIC
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.enforcer import (
     KEYED,
     MAX_ADMITTED,

@@ -16,7 +16,8 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from tests.tools.programs import run
 from zmesh.base.config import Timings
 from zmesh.node.admin import auditor
-from zmesh.security import AuditEntry, AuditEvent, AuditFiles
+from zmesh.security import AuditEntry, AuditEvent
+from zmesh.security.auditing.log import AuditFiles
 from zmesh.testing import inspect_node
 
 POLICY = b"""

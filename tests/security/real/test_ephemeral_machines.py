@@ -21,7 +21,9 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Event, node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.node.network import node_of
-from zmesh.security import Act, AuditEvent, BroadcastSigner, Keystore, PolicyError, PolicyOrder, Verifier
+from zmesh.security import Act, AuditEvent, PolicyError, PolicyOrder
+from zmesh.security.crypto.certificates import BroadcastSigner, Verifier
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.enforcer import former_roles
 from zmesh.security.policy.signed import sign_policy
 

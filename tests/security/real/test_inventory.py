@@ -11,7 +11,9 @@ import zmesh
 from tests.security.real.test_revoked import Machines, machines, sees
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.node.control.handshake.enrolment import enrol
-from zmesh.security import Keystore, NodeKeys, Outcome, parse_join_string
+from zmesh.security import Outcome, parse_join_string
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,8 @@ from zmesh import Capability, Refused
 from zmesh.errors import MessageRefused
 from zmesh.messaging.protocol.control_codec import RefusalsLeft
 from zmesh.node.admin.policy import MAX_INHERITED
-from zmesh.security import Keystore, PolicyError
+from zmesh.security import PolicyError
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.enforcer import Refusal
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.state.causal_history import encode_causes_in_frames

@@ -12,7 +12,8 @@ from tests.security.test_rulings_file import fail
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from tests.tools.programs import run
 from zmesh.base.model import now_ms
-from zmesh.security import AuditEvent, Keystore
+from zmesh.security import AuditEvent
+from zmesh.security.keystore import Keystore
 from zmesh.security.policy.signed import sign_policy
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import encode_ruling, signed_part

@@ -18,8 +18,9 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.network import node_of as node_of_network
 from zmesh.node.network import recorded_incidents_of
-from zmesh.security import Keystore, parse_join_string
+from zmesh.security import parse_join_string
 from zmesh.security.crypto.keys import IdentityFile, curve_public_of, load
+from zmesh.security.keystore import Keystore
 from zmesh.testing import inspect_node
 from zmesh.tools.commands.findings import latest_incidents
 

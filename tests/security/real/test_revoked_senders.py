@@ -9,7 +9,7 @@ import zmesh
 from tests.security.real.test_revoked import certificate_at, machines, sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of, until
 from zmesh.base.model import now_ms
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 
 DOOR = 20
 MINUTE_MS = 60_000

@@ -14,9 +14,9 @@ from tests.support.census import components_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, always_batch, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
 from zmesh.messaging.runtime import unsealed
-from zmesh.security import Keystore
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SESSION_MAGIC, SessionKey
+from zmesh.security.keystore import Keystore
 from zmesh.tools.commands.state import get as state_get
 from zmesh.tools.framework import context as commands
 

@@ -11,7 +11,8 @@ from tests.state.real.test_state_faults import child, three_vote
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
 from zmesh.base.model import now_ms
-from zmesh.security import Administration, Keystore
+from zmesh.security.ca.administration import Administration
+from zmesh.security.keystore import Keystore
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.voters import VoterSettings
 

@@ -17,7 +17,8 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop
 from tests.tools.programs import command, environment, run_here
 from zmesh import UsageError
 from zmesh.base.model import now_ms
-from zmesh.security import AuditEntry, AuditEvent, Keystore
+from zmesh.security import AuditEntry, AuditEvent
+from zmesh.security.keystore import Keystore
 from zmesh.tools.admin.audit import NOT_AUDITED, parse_moment, record_command, syslog_line
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.context import CommandContext

@@ -21,9 +21,8 @@ from msgspec.structs import replace
 
 from tests.tools.programs import node_here, run_here, run_via_node, soon
 from zmesh.base.model import now_ms
-from zmesh.security import Tokens
 from zmesh.security.crypto.keys import save
-from zmesh.security.tokens import TokenFile
+from zmesh.security.tokens import TokenFile, Tokens
 from zmesh.tools.admin.token import make_on_disk
 from zmesh.tools.framework.options import ClientSettings
 

@@ -16,7 +16,8 @@ import zmesh
 from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, run_via_node
 from zmesh.base.system import PeerProcess
 from zmesh.node.files.file_service import service_address
-from zmesh.security import Keystore, acting_user
+from zmesh.security.auditing.log import acting_user
+from zmesh.security.keystore import Keystore
 from zmesh.testing import inspect_node
 
 AGENT = ("--agent", "tests.tools.failing_agent:Failing")

@@ -23,7 +23,7 @@ from zmesh.base.model import now_ms
 from zmesh.messaging.protocol.frames import FLAG_PROBE as PROBE
 from zmesh.messaging.protocol.frames import FLAG_RESET as RESET
 from zmesh.messaging.protocol.frames import Kind
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.testing import inspect_node
 from zmesh.transport.zeromq import client_socket
 

@@ -36,7 +36,9 @@ from zmesh.gateway.http.rest import NoParams, json_response
 from zmesh.gateway.http.sse import Events, event_stream
 from zmesh.gateway.services.functions import ASK, is_hidden
 from zmesh.gateway.services.mesh_view import LiveMesh
-from zmesh.security import Act, AuditEntry, Keystore
+from zmesh.security.auditing.log import AuditEntry
+from zmesh.security.keystore import Keystore
+from zmesh.security.policy.rules import Act
 
 # -- the page ----------------------------------------------------------------------------------------------------------
 

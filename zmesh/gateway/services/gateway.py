@@ -18,7 +18,7 @@ from zmesh.frontend.events import BurstPool
 from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 
 # This many callers get an agent of their own. All others share one.
 MAX_SENDER_AGENTS: Final = 1000

@@ -22,7 +22,7 @@ from zmesh.frontend.errors import Overloaded
 from zmesh.gateway.limits import COLLECT_AFTER, Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.zeromq.session import MajordomoSession
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 from zmesh.transport.curve_router import CurveConnection, CurveRouter
 
 logger = logging.getLogger("zmesh.gateway")

@@ -21,8 +21,9 @@ from zmesh.base.incidents import UNKNOWN, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive
 from zmesh.registry.discovery.addresses import usable_addresses
-from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
+from zmesh.security.crypto.certificates import VerifiedCertificate, Verifier
 from zmesh.security.crypto.keys import z85_encode
+from zmesh.security.protocol.chains import CertificateRefused, RefusalReason
 from zmesh.transport.zeromq import (
     OK,
     REFUSED,

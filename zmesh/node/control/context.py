@@ -16,7 +16,7 @@ from zmesh.node.control.connections import (
     Reactor,
 )
 from zmesh.node.control.dilated_clock import Lateness
-from zmesh.security import Identity, Verifier
+from zmesh.security.crypto.certificates import Identity, Verifier
 from zmesh.transport.interfaces import SharedPlaneState
 
 

@@ -81,8 +81,8 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.path_search import Symptom
 from zmesh.registry.protocol.view import View
-from zmesh.security import CertificateRefused, VerifiedCertificate
-from zmesh.security.crypto.certificates import StatementSigner
+from zmesh.security.crypto.certificates import StatementSigner, VerifiedCertificate
+from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
 from zmesh.transport.zeromq import has_input, read_budget

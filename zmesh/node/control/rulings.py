@@ -16,7 +16,7 @@ from zmesh.base.records import (
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.node.control.context import ControlContext
 from zmesh.registry.control_events import ControlNotice, PolicyNotice, RolesNotice, StandingNotice
-from zmesh.security import Verifier
+from zmesh.security.crypto.certificates import Verifier
 from zmesh.security.protocol.rulings import Ruling, Standing
 from zmesh.security.rulings_file import Rulings
 from zmesh.security.standing import standings_in

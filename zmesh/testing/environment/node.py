@@ -21,10 +21,12 @@ from zmesh.errors import KeystoreError, UsageError
 from zmesh.node.environment import CertificateIssuer, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.registry.control_events import ControlNotice
-from zmesh.security import Authority, Identity, RunningNode
 from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.authority import Authority
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.keys import signing_public_of
+from zmesh.security.node_identities import RunningNode
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh import Capability
-from zmesh.security import Keystore
+from zmesh.security.keystore import Keystore
 from zmesh.testing import inspect_node
 
 POLICY = """

@@ -46,10 +46,8 @@ from zmesh.registry.protocol.handshake import (
     SeedUnanswered,
     Welcome,
 )
-from zmesh.security import (
-    CertificateRefused,
-    VerifiedCertificate,
-)
+from zmesh.security.crypto.certificates import VerifiedCertificate
+from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.transport.interfaces import ControlAddress
 from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
 

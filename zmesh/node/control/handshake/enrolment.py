@@ -34,15 +34,9 @@ from zmesh.registry.protocol.handshake import (
     Renew,
     SealedEnrolment,
 )
-from zmesh.security import (
-    EnrolAnswer,
-    Enrolment,
-    Invitation,
-    NodeKeys,
-    make_request,
-    open_answer,
-)
 from zmesh.security.ca.authority import NameTaken
+from zmesh.security.ca.enrolment import EnrolAnswer, Enrolment, Invitation, make_request, open_answer
+from zmesh.security.crypto.keys import NodeKeys
 from zmesh.security.node_identities import StoredNode
 from zmesh.transport.zeromq import (
     connect,

@@ -36,21 +36,13 @@ from zmesh.registry.protocol.handshake import (
     SealedEnrolment,
     Welcome,
 )
-from zmesh.security import (
-    Authority,
-    CertificateRefused,
-    EnrolAnswer,
-    EnrolRequest,
-    Identity,
-    VerifiedCertificate,
-    Verifier,
-)
-from zmesh.security.ca.authority import NameTaken
-from zmesh.security.ca.enrolment import seal_answer
+from zmesh.security.ca.authority import Authority, NameTaken
+from zmesh.security.ca.enrolment import EnrolAnswer, EnrolRequest, seal_answer
 from zmesh.security.ca.inventory import is_withdrawn
 from zmesh.security.ca.name_reuse import NameReuse
-from zmesh.security.crypto.certificates import is_ephemeral, prove
+from zmesh.security.crypto.certificates import Identity, VerifiedCertificate, Verifier, is_ephemeral, prove
 from zmesh.security.crypto.keys import holder_of, key_names
+from zmesh.security.protocol.chains import CertificateRefused
 from zmesh.security.protocol.rulings import KeyNames, Standing
 from zmesh.security.rulings_file import Rulings, machine_certificate
 from zmesh.transport.zeromq import (
