@@ -169,7 +169,7 @@ PAUSES_S = (0.01, 0.1, 0.5, 3.0)  # between two actions of a user
 REMOVALS = 0.25
 CLAIMS = 0.1  # of the writes are to be on the disks of others
 CLAIMED_S = 5.0
-WITHOUT_DELTAS = "n4"  # Like a node before version 0.8, it gets contexts and values in full.
+NEVER_DORMANT = "n4"  # Like a node that is recovering or has restricted rights, it compares its empty shards too.
 RENEWED = b"renewed"  # A real link also tells the other side that messages may have been lost.
 
 
@@ -185,7 +185,7 @@ class StoreProcess(Process):
         super().__init__(host)
         self.replica_id = f"{host.name}~{host.run if self.is_ephemeral else 1}"
         self.machine = self.machine_class(host.name, self.replica_id, SETTINGS, is_ephemeral=self.is_ephemeral)
-        self.machine.digests.allows_dormancy = host.name != WITHOUT_DELTAS
+        self.machine.digests.allows_dormancy = host.name != NEVER_DORMANT
         self.log = CommitLog(host, f"state{self.replica_id}")
         self.is_user_active = True
         self._layout = layout
@@ -250,9 +250,7 @@ class StoreProcess(Process):
     def _perform(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, SendShardMessage):
-                message = effect.message
-                if self.host.name != WITHOUT_DELTAS:
-                    message = self.machine.abbreviate(effect.node, message)
+                message = self.machine.abbreviate(effect.node, effect.message)
                 self._link(effect.node).send(encode_anti_entropy(message))
             elif isinstance(effect, KeysChanged):
                 self._clock.observe(effect.stamp, self.host.wall_ms)
