@@ -151,9 +151,6 @@ class StoreProcess:
         records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
         if self._name in records:
             return False
-        # Older versions of zmesh announce no replicas, and do not support moving one to another process.
-        if any(record.replicas is None for record in records.values()):
-            return False
         return not requires_replica or bool(records[self._network.node_id].replicas)
 
     @property

@@ -233,4 +233,4 @@ def test_messages_of_the_version_before_encodings_are_restored_and_converted(qui
         OutboxTable(journal).append([packed])
     with opened(path) as journal:
         assert [span.encoding for span in OutboxTable(journal).load_now()] == [Encoding.BYTES, Encoding.PACKED]
-    assert raw(path, "PRAGMA user_version") == [(5,)], "released nodes must refuse the file"
+    assert raw(path, "PRAGMA user_version") == [(5,)], "the file states its format"

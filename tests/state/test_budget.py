@@ -235,7 +235,7 @@ async def test_full_store_admits_the_writes_of_a_plain_function_only_while_a_job
         await write_in(contexts[0], "late")
 
 
-def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partition():
+def test_a_full_store_is_a_minority_partition_to_handlers_and_http_clients():
     from zmesh.gateway.services.functions import Problem, problem_of
 
     error = zmesh.StoreFull("no room")
@@ -243,17 +243,6 @@ def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partitio
     assert zmesh.http_status(error) == 503
     assert problem_of(error) == Problem("MinorityPartition", "no room", error_type="StoreFull")
     assert type(Failure.of(error).to_error()) is zmesh.StoreFull
-
-
-@simulated
-async def test_released_caller_of_an_actor_takes_a_full_store_for_a_minority_partition(mesh, monkeypatch):
-    node = await serving(mesh, hoard, Note, store_limit_bytes=MIB)
-    await fill(node)
-    # A released caller ignores the details of a relayed error.
-    monkeypatch.setattr("zmesh.messaging.pending_requests.failure_details", lambda _payload: b"")
-    with pytest.raises(zmesh.MinorityPartition, match=REFUSAL) as raised:
-        await node.remote(Note.resize, key="ada")(1)
-    assert raised.type is zmesh.MinorityPartition
 
 
 @simulated
@@ -303,7 +292,7 @@ async def test_oldest_finished_jobs_make_room_after_five_minutes_even_without_a_
 
 
 @simulated
-async def test_node_without_the_setting_keeps_the_finished_jobs_that_earlier_versions_kept(mesh):
+async def test_node_without_the_setting_keeps_its_share_of_finished_jobs_in_a_full_store(mesh):
     leader = await mesh.node("leader", store_limit_bytes=MIB)
     await leader.state.strong("created").put(b"")
     # The leader only announces a small budget, as an etcd with a small quota would.
@@ -387,7 +376,7 @@ def preload(node, prefix, size):
 
 @pytest.mark.parametrize(("found_mib", "limit_mib"), [(600, 2048), (1900, 3800), (3000, 6000)])
 @simulated
-async def test_default_budget_leaves_room_above_what_an_earlier_version_has_stored(mesh, found_mib, limit_mib):
+async def test_default_budget_leaves_room_above_the_first_size(mesh, found_mib, limit_mib):
     node = await serving(mesh, keep)
     await node.state.strong("created").put(b"")
     preload(node, "earlier", found_mib * MIB)

@@ -69,7 +69,7 @@ def test_they_hold_it_in_the_order_in_which_they_came() -> None:
 
 
 def test_a_range_by_age_is_a_plain_range_in_the_log() -> None:
-    """Replicas of earlier versions must get the same result."""
+    """A stored log must always be applied with the same result."""
     read = AgeRange(PREFIX, count=2, created_by=7)
     data = encode_command(Txn((), (read,)))
     assert decode_command(data) == Txn((), (Range(PREFIX),))

@@ -57,11 +57,11 @@ def test_an_addition_and_a_read_cost_the_same_with_many_writers() -> None:
 
 
 @pytest.mark.parametrize("change", ["addition", "deletion", "failed commit"])
-def test_the_first_write_converts_a_shard_of_an_earlier_version(tmp_path: Path, change: str) -> None:
+def test_the_first_write_converts_an_unsplit_shard(tmp_path: Path, change: str) -> None:
     path = tmp_path / "state.sqlite"
     with opened(path) as disk:
         shard = Shard(disk.replica_id)
-        shard.many_writers = sys.maxsize  # This is how earlier versions store any shard.
+        shard.many_writers = sys.maxsize  # A file of version 1 stores any shard like this.
         add_former_writers(shard, 50)
         commit(disk, shard)
     assert version_of(path) == 1

@@ -75,7 +75,7 @@ class Holder(Struct, frozen=True):
     waiting: int
     """How many candidates are waiting behind the holder."""
     node_id: str = ""
-    """The id of the holder's node. It is empty for a leader, and for locks taken by older zmesh releases."""
+    """The id of the holder's node. It is empty for a leader."""
 
 
 class Drainable(Protocol):

@@ -84,8 +84,6 @@ class AdaptiveLease:
         self._longer_validity_ends_at = 0.0
         # The latest revision of the store that this object has seen.
         self._revision = term.fencing_token
-        # The validity that ``key`` has, or is about to get. Other writes of that key must use this value.
-        self.validity_to_store_s = lease.validity_s
 
     async def store_initial(self) -> None:
         """Write ``key`` for the first time, with the validity that renewals need now. Raises ``NetworkError``."""
@@ -145,7 +143,6 @@ class AdaptiveLease:
 
         The write is conditional on the key's revision, so that a write that arrives late cannot replace a newer one.
         """
-        self.validity_to_store_s = validity_s
         self._stored_at_most_s = max(validity_s, self._stored_at_most_s)
         is_held = Compare(self._lock.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._lock.fencing_token)
         is_unchanged = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
@@ -184,8 +181,8 @@ class LeaseValidityTable:
         self._store = store
         # A holder's own key is "~work/NAME/X", and its entry is "~work/NAME//trust/X".
         self._holders_prefix = f"{WORK}{name}/"
-        # The double slash is intended. The access policy treats such keys like the holders' own, and older versions of
-        # zmesh ignore them.
+        # The double slash is intended. The access policy treats such keys like the holders' own, but no holder's
+        # key begins like them.
         self._entries_prefix = f"{self._holders_prefix}/trust/"
 
     def write_for(self, term: Lock, validity_s: float, min_s: float) -> Operation:

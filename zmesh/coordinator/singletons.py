@@ -638,7 +638,7 @@ def with_term(work: object) -> Work:
 
 def _takeover_delay_s(marker: KeyValue) -> float:
     """How long the holder that has left this marker may continue to work after the end of its lease."""
-    # The markers of earlier versions contain no validity.
+    # A stored marker may have no validity, and then stands for the default.
     _, _, validity_s = marker.value.decode(errors="replace").partition(" trust ")
     # The factor ``GRACE`` allows for clocks that run at slightly different speeds.
     return float(validity_s or VALIDITY_S) * GRACE

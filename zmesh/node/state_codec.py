@@ -1,9 +1,9 @@
 """Typed values in shared state (docs/reference/state.md#types).
 
-A stored value has no label for its encoding, and commands, HTTP clients and older nodes must be able to read it. So an
-ordinary key holds JSON (``to_bytes``), and a CRDT holds *plain* data, such as numbers, strings, lists and dicts
-(``to_plain``). Some values, such as arrays, would not survive that conversion unchanged. Those are stored *packed*: as
-``PACKED_MARK`` followed by MessagePack.
+A stored value has no label for its encoding, and commands and HTTP clients must be able to read it. So an ordinary key
+holds JSON (``to_bytes``), and a CRDT holds *plain* data, such as numbers, strings, lists and dicts (``to_plain``). Some
+values, such as arrays, would not survive that conversion unchanged. Those are stored *packed*: as ``PACKED_MARK``
+followed by MessagePack.
 
 Clients import this module, so it must import neither asyncio nor a node.
 """

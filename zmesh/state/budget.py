@@ -4,13 +4,13 @@ The *budget* is the store's size limit, ``store_limit_bytes``. Each node keeps a
 and checks its own writes against it. At 80% of the limit, a node warns and deletes old finished jobs. At the limit, it
 refuses new jobs, strong keys and actors.
 
-Earlier versions of zmesh had no budget, and an upgrade must not make a working store refuse its work. So while
-``store_limit_bytes`` is not set, two more rules apply:
+A default must not make a working store refuse its work. So while ``store_limit_bytes`` is not set, two more rules
+apply:
 
 - The default limit is at least twice the store's *first size*: its size when a leader first found it above
-  ``LARGE_STORE_BYTES``. A store that has 3 GiB at the upgrade gets a limit of 6 GiB, instead of the usual 2 GiB.
-- Programs used to limit their jobs with ``durable_limit_bytes``. If a program has changed that *legacy limit*, it still
-  limits each function's jobs. The store's default limit is also at least twice the legacy limit.
+  ``LARGE_STORE_BYTES``. A store that is first measured at 3 GiB gets a limit of 6 GiB, instead of the usual 2 GiB.
+- If a program has changed ``durable_limit_bytes``, the *durable limit*, that setting limits each function's jobs. The
+  store's default limit is also at least twice the durable limit.
 """
 
 from __future__ import annotations
@@ -153,8 +153,8 @@ class StoreBudget:
         self.configured_bytes: int | None = None
         self._jobs: BudgetedJobs | None = None
         self._making_room: asyncio.Task[None] | None = None
-        # The legacy limit keeps its default value if ``store_limit_bytes`` is set.
-        self._legacy_limit_bytes = DURABLE_LIMIT_BYTES
+        # The durable limit keeps its default value if ``store_limit_bytes`` is set.
+        self._durable_limit_bytes = DURABLE_LIMIT_BYTES
         self._is_etcd = False
         self._measure = measure
         self._clock = clock
@@ -173,7 +173,7 @@ class StoreBudget:
         # The setting ``strong`` is the URL of an etcd cluster that replaces the Raft store.
         self._is_etcd = config.strong is not None
         if config.store_limit_bytes is None:
-            self._legacy_limit_bytes = config.durable_limit_bytes
+            self._durable_limit_bytes = config.durable_limit_bytes
 
     def register_jobs(self, jobs: BudgetedJobs) -> None:
         self._jobs = jobs
@@ -195,15 +195,15 @@ class StoreBudget:
                 first_size = int.from_bytes(bytes(found.items[0].value)[:FIRST_SIZE_LENGTH])
             else:
                 first_size_write = Put(FIRST_SIZE_KEY, used_bytes.to_bytes(FIRST_SIZE_LENGTH))
-        default_bytes = max(DEFAULT_LIMIT_BYTES, 2 * self._legacy_limit_bytes, 2 * first_size)
+        default_bytes = max(DEFAULT_LIMIT_BYTES, 2 * self._durable_limit_bytes, 2 * first_size)
         return StoreUsage(used_bytes, self.configured_bytes or default_bytes), first_size_write
 
     @property
     def function_limit_bytes(self) -> int:
         """The limit of one function's queue, and also that of its finished jobs."""
-        is_legacy_limit_set = self._legacy_limit_bytes != DURABLE_LIMIT_BYTES
-        if is_legacy_limit_set:
-            return self._legacy_limit_bytes // FUNCTION_DIVISOR
+        is_durable_limit_set = self._durable_limit_bytes != DURABLE_LIMIT_BYTES
+        if is_durable_limit_set:
+            return self._durable_limit_bytes // FUNCTION_DIVISOR
         # Only a Raft leader announces a limit. With etcd, ``usage`` may have etcd's quota, which is not used here.
         announced_limit = 0 if self._is_etcd else self.usage.limit_bytes
         store_limit = self.configured_bytes or announced_limit or DEFAULT_LIMIT_BYTES
@@ -213,15 +213,15 @@ class StoreBudget:
     def guaranteed_retention_bytes(self) -> int:
         """The size of one function's finished jobs that even a full store keeps.
 
-        Versions without a budget keep this much, so an upgrade deletes nothing until ``store_limit_bytes`` is set.
+        Finished jobs within this size are deleted to make room only if the user has set ``store_limit_bytes``.
         """
-        return 0 if self.configured_bytes else self._legacy_limit_bytes // FUNCTION_DIVISOR
+        return 0 if self.configured_bytes else self._durable_limit_bytes // FUNCTION_DIVISOR
 
     @property
     def function_limit_setting(self) -> str:
         """The setting from which ``function_limit_bytes`` is derived."""
-        is_legacy_limit_set = self._legacy_limit_bytes != DURABLE_LIMIT_BYTES
-        return "durable_limit_bytes" if is_legacy_limit_set else "store_limit_bytes"
+        is_durable_limit_set = self._durable_limit_bytes != DURABLE_LIMIT_BYTES
+        return "durable_limit_bytes" if is_durable_limit_set else "store_limit_bytes"
 
     # -- measurements --------------------------------------------------------------------------------------------------
 
@@ -232,12 +232,12 @@ class StoreBudget:
         self._unmeasured_bytes = 0
 
         reason = ""
-        is_legacy_limit_lowered = self._legacy_limit_bytes < DURABLE_LIMIT_BYTES
+        is_durable_limit_lowered = self._durable_limit_bytes < DURABLE_LIMIT_BYTES
         if usage.is_nearly_full:
             reason = self._explain("and refuses new jobs, strong keys and actors at its limit")
             if self._jobs is not None and (self._making_room is None or self._making_room.done()):
                 self._making_room = self._tasks.supervise("making room in the store", self._jobs.make_room)
-        elif is_legacy_limit_lowered and usage.used_bytes > max(self._legacy_limit_bytes, SMALL_STORE_BYTES):
+        elif is_durable_limit_lowered and usage.used_bytes > max(self._durable_limit_bytes, SMALL_STORE_BYTES):
             # The user has probably lowered that setting in order to limit the whole store.
             reason = (
                 f"the store uses {usage}, which exceeds this node's durable_limit_bytes. That setting does not limit "

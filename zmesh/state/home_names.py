@@ -76,8 +76,6 @@ class HomeNames:
         if self._files is None:
             return False
         node = self._table.nodes.get(name)
-        if node is not None and not node.record.can_recall_name:
-            return False  # Its program could not start again during a revival.
         if node is None or node.has_left or node.record.is_revived:
             return True
         if self._table.is_present(name) or self._certificate_of(machine_of(name)) is None:

@@ -13,6 +13,7 @@ from tests.security.simulated.test_policy_changes import pair, phone_may
 from tests.support.directed import directed, hub_of
 from tests.support.jobs import IMAGE, MIB, chunk_keys, first_chunk, keep, store_of
 from tests.support.meshes import simulated
+from zmesh.coordinator.keyed.table import slot_of
 from zmesh.security.crypto.sealing import MAGIC
 from zmesh.state.large_values import collect_chunks
 from zmesh.state.protocol.chunks import ChunkReference
@@ -198,14 +199,31 @@ async def test_a_state_that_must_be_sealed_is_refused_before_any_chunk_is_stored
 
 
 @simulated
-async def test_a_large_state_is_refused_while_a_host_of_an_earlier_version_is_registered(mesh):
+async def test_the_stored_placeholder_of_large_states_is_no_host(mesh):
     node = await mesh.node("host")
-    state = await state_on(node)
-    await mesh.node("old")
-    await store_of(node).transact(Txn((), (Put("~work/album/node/old", zmesh.pack(["old 1", 7, True])),)), 5.0)
-    await asyncio.sleep(0.1)
-    with pytest.raises(zmesh.MessageTooLarge, match=r"512 KiB while a host runs an earlier version.*upgrade old"):
-        await state.put(IMAGE)
+    placeholder = zmesh.pack(["~large-states 0", -1, True, 1e9, 0.0, False, False])
+    await store_of(node).transact(Txn((), (Put("~work/album/node/~large-states", placeholder),)), 5.0)
+    state = await asyncio.wait_for(state_on(node), 5.0)
+    await state.put(IMAGE)
+    assert await state.get() == IMAGE
+
+
+@simulated
+async def test_the_slots_of_a_stored_host_with_further_elements_are_taken_over(mesh):
+    node = await mesh.node("host")
+    store = store_of(node)
+    lease = await store.grant(60.0, 5.0, lambda: None)
+    entry = zmesh.pack(["gone 1", 7, False, 0.6, 0.6, True, True])
+    writes = (
+        Put("~work/album/node/gone 1/0", entry, lease.lease_id),
+        Put(f"~work/album/slot/{slot_of(b'cats')}", b"7", lease.lease_id),
+    )
+    await store.transact(Txn((), writes), 5.0)
+    album = await node.coordinator.keyed("album", lambda _key, _state: SimpleNamespace(handle=lambda _: b"served"))
+    assert album.node_of("cats") == "gone"
+    await store.revoke(lease.lease_id, 5.0)
+    await album.request("cats", b"")
+    assert album.node_of("cats") == "host"
 
 
 @pytest.mark.parametrize("damage", [Delete, partial(Put, value=b"other")])

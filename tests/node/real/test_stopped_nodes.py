@@ -105,9 +105,8 @@ async def test_borrowed_name_is_recalled_but_a_running_one_is_not(home):
     claim.release()
 
 
-@pytest.mark.parametrize("may_borrow", [False, True])
 @in_loop
-async def test_journal_can_be_summarized_without_locking_its_name(home, monkeypatch, may_borrow):
+async def test_journal_is_summarized_while_its_name_is_borrowed(home, monkeypatch):
     name = await strand(home)
     uses = []
 
@@ -120,9 +119,9 @@ async def test_journal_can_be_summarized_without_locking_its_name(home, monkeypa
         node = node_of(await mesh.node(None))
         await node.reviver.close()
         monkeypatch.setattr("zmesh.node.revival.real_machine.summarize_file", summarize)
-        assert node.home.machine.summarize_journal(name, may_borrow=may_borrow).has_messages
-        assert node.home.machine.summarize_journal(node.record.node_id, may_borrow=may_borrow) is None
-    assert uses == [NameUse.BORROWED if may_borrow else NameUse.FREE]
+        assert node.home.machine.summarize_journal(name).has_messages
+        assert node.home.machine.summarize_journal(node.record.node_id) is None
+    assert uses == [NameUse.BORROWED]
 
 
 @in_loop

@@ -95,9 +95,9 @@ async def test_first_read_of_a_later_peer_has_the_deferred_state(mesh, monkeypat
 
 @pytest.mark.parametrize("kind", ["machine", "client"])
 @directed
-async def test_peer_that_ignores_the_record_gets_no_copy_before_the_hand_over(mesh, monkeypatch, kind):
+async def test_peer_that_lacks_the_record_gets_no_copy_before_the_hand_over(mesh, monkeypatch, kind):
     async def do_not_wait(_self):
-        """Behave like version 0.10."""
+        """Behave like a peer that has not received the record yet."""
 
     _, desk = await idle_program_beside_state(mesh)
     delay_revivals(monkeypatch, 3)

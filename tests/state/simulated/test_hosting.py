@@ -64,7 +64,7 @@ async def three_machines(mesh: DirectedMesh) -> list[DirectedNode]:
 
 
 async def three_replicas_on_one_machine(mesh: DirectedMesh) -> list[DirectedNode]:
-    """The files that earlier versions have left after three nodes ran on one machine."""
+    """A home with three voters, none of which the operator has chosen."""
     nodes = [await mesh.node(name) for name in ("desk", "desk/2", "desk/3")]
     await put(nodes[0], b"go")
     for node in nodes[1:]:
@@ -283,7 +283,7 @@ async def test_a_damaged_replica_is_readmitted_through_its_host(mesh: DirectedMe
 
 
 @partial(directed, longest_s=120.0)
-async def test_one_node_runs_all_voters_of_an_older_home_until_one_is_left(mesh: DirectedMesh) -> None:
+async def test_one_node_runs_all_voters_of_a_home_until_one_is_left(mesh: DirectedMesh) -> None:
     nodes = await three_replicas_on_one_machine(mesh)
     assert await members(nodes[0]) == (["desk", "desk/2", "desk/3"], [])
     for node in nodes:

@@ -9,7 +9,6 @@ import pytest
 
 from tests.state.simulated.test_fleet import QUORUM, record_sent, replicas, weak
 from tests.support.directed import DirectedMesh, DirectedNode, directed
-from tests.support.real_meshes import node_of
 from zmesh.state.protocol.anti_entropy_messages import Digest
 from zmesh.state.protocol.crdt import shard_of
 
@@ -102,17 +101,6 @@ async def test_a_node_that_cannot_read_the_epoch_finds_all_replicas(mesh: Direct
     assert 0 < len(found.announced_epoch_nodes) < SIZE / 3
     for number, real in enumerate(weak(writer).shard_map.replicas):
         assert set(real) <= {store.name, *found.replicas[number], *found.extra_replicas[number]}
-
-
-@pytest.mark.slow
-@directed
-async def test_the_epoch_shrinks_for_a_released_node(mesh: DirectedMesh) -> None:
-    store, *_, old = await fleet(mesh)
-    await write_plan(store)
-    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
-    await mesh.until(lambda: len(replicas(store)) == 32, 10.0)
-    assert not weak(store).shard_map.allows_dormancy
-    assert await old.call(old.network.state.get, "plan", consistency=QUORUM)
 
 
 @pytest.mark.slow

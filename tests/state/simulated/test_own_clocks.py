@@ -59,7 +59,7 @@ async def test_raised_entry_of_the_writer_does_not_hide_its_write(mesh: Simulate
 
 @simulated
 async def test_value_with_own_entries_in_its_stored_history_blocks_nothing(mesh: SimulatedMesh) -> None:
-    """Version 0.7 copied such entries into every CAUSAL value that a node wrote afterwards."""
+    """A stored history may list the entries that a program has added to a value's vector clock."""
     a, b = await mesh.pair()
     store = node_of(a).state_host.weak
     shard = await store.readable(store.use_of("plan"))

@@ -43,17 +43,6 @@ async def test_a_group_rests_while_a_lock_is_held(mesh, received, caplog) -> Non
     assert caplog.records == []
 
 
-@directed
-async def test_a_group_rests_only_while_no_member_is_a_released_node(mesh, received) -> None:
-    *_, released = await three_voters(mesh)
-    for revision in (10, 11, 10):
-        await released.call(node_of(released.network).own_record.change, protocol_revision=revision)
-        await asyncio.sleep(5)
-        received.clear()
-        await asyncio.sleep(3)
-        assert bool(received["Rest"]) == (revision == 11)
-
-
 def block(node) -> None:
     """Silence a node's store while its membership continues, as a blocked event loop does."""
     state = node_of(node.network).state_host

@@ -375,8 +375,7 @@ class KeyedAgents:
     async def _send_probe(self, probe: DeadlockProbe) -> Cycle:
         """Send a deadlock probe to the owner of its key. Returns the cycle that it finds, or an empty list."""
         target = self._slots[slot_of(probe.key.encode())].target
-        host = self._table.host_of(target)
-        if host is None or not host.entry.takes_probes:
+        if self._table.host_of(target) is None:
             return []
         try:
             request = LENGTH_PREFIXES[0] + msgspec.msgpack.encode(probe)
@@ -409,8 +408,6 @@ class KeyedAgents:
         if self._store.absence:
             return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
         if (node := self.node_of(key)) is None:
-            if self._table.outdated_hosts:
-                return RequestTimeout(f"{agent} did not answer {within}: {self._table.explain_outdated_hosts()}")
             return RequestTimeout(
                 f"no node that hosts the keyed agents {self.name!r} took ownership of the key {key!r} {within}"
             )
@@ -448,10 +445,7 @@ class KeyedAgents:
                 process=self._process,
                 agent_id=agent.agent_id,
                 is_draining=is_resting,
-                validity_s=self._validity_s,
                 min_validity_s=self._validity_s,
-                takes_probes=True,
-                reads_chunks=True,
             )
             self._host = KeyedHost(
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended

@@ -59,14 +59,6 @@ class LastSlots(Enum):
     KEEP_AND_CLAIM = auto()  # Once a request has had to wait during one, it also claims all free slots.
 
 
-class _HostLease(msgspec.Struct, frozen=True):
-    """The lease under which this node is registered as a host."""
-
-    term: Lock
-    # This adjusts how long each renewal is valid.
-    adaptive: AdaptiveLease
-
-
 class KeyedHost:
     """Registers this node as a host, and takes or hands over slots until they are divided as ``plan`` prescribes.
 
@@ -98,7 +90,8 @@ class KeyedHost:
         self._has_ended = has_ended
         self._name = table.name
         self._agent_id = entry.agent_id
-        self._lease: _HostLease | None = None
+        # This lock has the lease under which this node is registered as a host.
+        self._term: Lock | None = None
         self._validities = LeaseValidityTable(table.name, store)
         # The latest plan: the next owner of each slot that must move.
         self._next_owners: dict[int, int] = {}
@@ -165,7 +158,7 @@ class KeyedHost:
             except NetworkError as error:
                 await retry.pause(error)
             finally:
-                self._lease = None
+                self._term = None
                 # Without the lease, all agents must stop, because other nodes may run them now.
                 for number in range(SLOTS):
                     self._runner.drop(number)
@@ -174,7 +167,7 @@ class KeyedHost:
     def _begin_lease(self, term: Lock) -> None:
         validity_writes = partial(self._validity_writes, term)
         adaptive = AdaptiveLease(self._name, self._store, term, term.fence.key, validity_writes, self._incidents)
-        self._lease = _HostLease(term, adaptive)
+        self._term = term
         self._lease_tasks.supervise(f"lease of {self._name}", adaptive.adapt)
         self.reconcile()
 
@@ -186,25 +179,24 @@ class KeyedHost:
         self._is_updating_entry = False
         await term.release()
 
-    def _entry_write(self, term: Lock, validity_s: float) -> Put:
+    def _entry_write(self, term: Lock) -> Put:
         """Return the write that stores this host's entry under its lease."""
-        entry = msgspec.structs.replace(self._entry, validity_s=validity_s)
-        return Put(term.fence.key, msgspec.msgpack.encode(entry), lease_of(term).lease_id)
+        return Put(term.fence.key, msgspec.msgpack.encode(self._entry), lease_of(term).lease_id)
 
     def _validity_writes(self, term: Lock, validity_s: float) -> tuple[Operation, ...]:
         """Return the writes that store how long this node's renewals are valid.
 
-        The value goes into the ``LeaseValidityTable``, and also into the host's entry, where earlier versions read it.
+        The value goes into the ``LeaseValidityTable``. The host's entry is written too, because ``AdaptiveLease`` uses
+        that key's revision to reject a write that arrives late.
         """
-        entry_write = self._entry_write(term, validity_s)
+        entry_write = self._entry_write(term)
         table_write = self._validities.write_for(term, validity_s, self._entry.min_validity_s)
         return entry_write, table_write
 
-    async def _update_entry(self, lease: _HostLease) -> None:
+    async def _update_entry(self, term: Lock) -> None:
         """Update this node's entry in the table. If the entry is still outdated afterwards, ``reconcile`` retries."""
         with suppress(NetworkError):
-            write = self._entry_write(lease.term, lease.adaptive.validity_to_store_s)
-            await self._store.transact(Txn((), (write,)), ANSWER_S)
+            await self._store.transact(Txn((), (self._entry_write(term),)), ANSWER_S)
         # Give this node's copy of the table time to show the change, or ``reconcile`` would write it again at once.
         await asyncio.sleep(LEASE_CHECK_S)
         self._is_updating_entry = False
@@ -214,15 +206,15 @@ class KeyedHost:
     def reconcile(self) -> None:
         """Compare the table with what this node should own and announce, and start tasks for the differences."""
         table = self._table
-        lease = self._lease
+        term = self._term
         for number, slot in enumerate(table.slots):
             if slot.owner != self._agent_id:
                 self._runner.drop(number)
 
         # All further steps need a lease, and a table that already shows this host.
-        if lease is None or lease.term.is_lost:
+        if term is None or term.is_lost:
             return
-        own_host = table.hosts.get(lease.term.fence.key)
+        own_host = table.hosts.get(term.fence.key)
         if own_host is None:
             return
 
@@ -230,9 +222,8 @@ class KeyedHost:
         has_entry_changed = stored.is_draining != self.is_draining or stored.process != self._entry.process
         if has_entry_changed and not self._is_updating_entry:
             self._is_updating_entry = True
-            self._spawn_then_reconcile(partial(self._update_entry, lease))
-        self._follow_plan(lease.term, own_host)
-        self._evict_outdated_hosts()
+            self._spawn_then_reconcile(partial(self._update_entry, term))
+        self._follow_plan(term, own_host)
         # A host may have died before its entry arrived, or before this node became responsible for removing it.
         self.revoke_dead_hosts()
 
@@ -345,16 +336,16 @@ class KeyedHost:
     def revoke_dead_hosts(self) -> None:
         """Revoke the leases of hosts that have died or restarted. Only the oldest living host does this."""
         hosts = self._table.hosts.values()
-        lease = self._lease
+        term = self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
         oldest = min(living, key=lambda host: host.since, default=None)
         is_oldest = oldest is not None and oldest.entry.process == self._entry.process
-        if lease is None or not is_oldest:
+        if term is None or not is_oldest:
             return
         for host in hosts:
             if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
                 self._revoking.add(host.lease)
-                self._lease_tasks.spawn(self._revoke(host, lease.term), f"dead hosts of {self._name}")
+                self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         try:
@@ -370,18 +361,3 @@ class KeyedHost:
             await asyncio.sleep(LEASE_CHECK_S / 5)
         if self._has_ended(host.entry.process):
             await self._store.revoke(host.lease, ANSWER_S)
-
-    def _evict_outdated_hosts(self) -> None:
-        """Take the slots away from hosts whose version of zmesh cannot read large states (see ``VERSION_BARRIER``)."""
-        for host in self._table.outdated_hosts.values():
-            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
-            if has_slots and not self.is_draining and host.lease not in self._revoking:
-                self._revoking.add(host.lease)
-                self._spawn_then_reconcile(partial(self._evict, host))
-
-    async def _evict(self, host: RegisteredHost) -> None:
-        """Revoke an outdated host's lease, to free the slots that it has claimed and will never serve."""
-        with suppress(NetworkError):
-            await self._store.revoke(host.lease, ANSWER_S)
-        await asyncio.sleep(RETRY_S)
-        self._revoking.discard(host.lease)

@@ -79,7 +79,7 @@ MIN_STARTS_PER_S: Final = 500
 # An agent's answer begins with ``SERVED``. The answer ``NOT_HERE`` tells the caller to retry.
 SERVED = b"\0"
 NOT_HERE = b"\1"
-# Callers, including those of earlier releases, compare this text: do not reword it.
+# Callers compare this text: do not reword it.
 HUNG: Final = "the handler took too long and was cancelled; the request may or may not have been processed"
 
 

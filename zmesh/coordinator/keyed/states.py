@@ -14,14 +14,11 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NoReturn
 
-import msgspec
-
-from zmesh.coordinator.keyed.table import VERSION_BARRIER, VERSION_BARRIER_KEY, SlotTable
+from zmesh.coordinator.keyed.table import SlotTable
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import MessageTooLarge, NetworkError
+from zmesh.errors import NetworkError
 from zmesh.security.crypto.sealing import MAGIC, is_sealed
 from zmesh.state.api.strong_keys import Fence
-from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.large_values import ABANDONED_AFTER_S, ChunkWriter, collect_chunks
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Delete, Put, Txn, TxnDone
@@ -60,17 +57,13 @@ class KeyedStates:
         Raises ``MessageTooLarge``.
         """
         if isinstance(write, Put) and needs_chunks(write.value):
-            self._check_large_state(write)
+            checked_size(write.value, f"the state {write.key!r}")
             return self._write_large_state(write.key, commit)
         if write.key in self._keys_with_chunks:
             return self._shrink_or_delete_state(write.key, commit)
         return commit(self._store)
 
     async def _write_large_state(self, key: str, commit: Commit) -> TxnDone:
-        # Before the first large state is written, lock out the hosts of versions that cannot read chunks.
-        if not self._table.has_barrier:
-            barrier = Put(self._table.prefix + VERSION_BARRIER_KEY, msgspec.msgpack.encode(VERSION_BARRIER))
-            await self._store.transact(Txn((), (barrier,)), TIMEOUT_S)
         try:
             async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
                 done = await commit(writer)
@@ -94,16 +87,6 @@ class KeyedStates:
         with suppress(NetworkError):
             # The trailing space selects exactly this key, and not all keys that begin with it.
             await collect_chunks(self._store, f"{key} ")
-
-    def _check_large_state(self, write: Put) -> None:
-        """Raise ``MessageTooLarge`` if the state is too large even for chunks, or if a host cannot read chunks."""
-        checked_size(write.value, f"the state {write.key!r}")
-        for host in self._table.hosts.values():
-            if not host.entry.reads_chunks:
-                raise MessageTooLarge(
-                    f"the state {write.key!r} has {len(write.value):,} bytes, but the limit is 512 KiB while a host "
-                    f"runs an earlier version of zmesh: upgrade {host.entry.node_id}"
-                )
 
     async def collect_forever(self) -> NoReturn:
         """Delete unused chunks whenever ``collection_due`` is set, and periodically while any state has chunks."""

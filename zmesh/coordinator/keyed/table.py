@@ -31,7 +31,7 @@ SLOTS: Final = 256
 
 
 class HostEntry(msgspec.Struct, array_like=True, frozen=True):
-    """A node that offers the agents: its entry in the Raft store. Earlier versions ignore fields that they lack."""
+    """A node that offers the agents: its entry in the Raft store. Further elements of a stored entry are ignored."""
 
     # The node's name and incarnation, separated by a space.
     process: str
@@ -39,14 +39,8 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     agent_id: int
     # Whether the node is handing over all its slots.
     is_draining: bool = False
-    # How long each renewal of the node's lease is valid.
-    validity_s: float = VALIDITY_S
-    # The value of ``validity_s`` while renewals are quick, or 0 if that never changes.
-    min_validity_s: float = 0.0
-    # Whether the node answers a ``DeadlockProbe``.
-    takes_probes: bool = False
-    # Whether the node can read a state that is stored in chunks.
-    reads_chunks: bool = False
+    # Each renewal of the node's lease is valid for this long, unless the ``LeaseValidityTable`` has a longer time.
+    min_validity_s: float = VALIDITY_S
 
     @property
     def node_id(self) -> str:
@@ -54,11 +48,9 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
         return node_id
 
 
-# A host before version 0.6 would mistake the reference to a large state's chunks for the state itself. This permanent,
-# fake host entry locks such hosts out: they wait for the longest ``validity_s`` in the table before they use a free
-# slot, and so wait forever. Callers of all versions ignore the entry.
-VERSION_BARRIER: Final = HostEntry("~large-states 0", -1, is_draining=True, validity_s=1e9)
-VERSION_BARRIER_KEY: Final = "node/~large-states"
+# A stored table may have a permanent entry with this key. It has the form of a ``HostEntry``, but stands for no host.
+# Its validity of 1e9 s would make every host wait forever for a free slot, so it is skipped.
+PLACEHOLDER_KEY: Final = "node/~large-states"
 
 
 class RegisteredHost(msgspec.Struct, frozen=True):
@@ -103,10 +95,6 @@ class SlotTable:
         self._store = store
         # The hosts, by their keys in the store.
         self.hosts: dict[str, RegisteredHost] = {}
-        # Whether the table has the ``VERSION_BARRIER``.
-        self.has_barrier = False
-        # The hosts that the barrier excludes from ``hosts``.
-        self.outdated_hosts: dict[str, RegisteredHost] = {}
         self.slots = [Slot() for _ in range(SLOTS)]
         # The largest ``min_validity_s`` that any host has registered.
         self.min_validity_s = 0.0
@@ -139,26 +127,23 @@ class SlotTable:
 
     def _clear(self) -> None:
         self.hosts.clear()
-        self.outdated_hosts.clear()
-        self.has_barrier = False
         for slot in self.slots:
             slot.owner = 0
 
     def _apply(self, items: Iterable[KeyValue], on_change: Callable[[], None]) -> None:
         """Apply changed keys to the copy."""
         for item in items:
+            if item.key == self.prefix + PLACEHOLDER_KEY:
+                continue
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
             is_deleted = item.version == 0
             is_new = item.version == 1
-            if item.key == self.prefix + VERSION_BARRIER_KEY:
-                self.has_barrier = not is_deleted
-            elif kind == "node" and is_deleted:
+            if kind == "node" and is_deleted:
                 self.hosts.pop(item.key, None)
-                self.outdated_hosts.pop(item.key, None)
             elif kind == "node":
                 entry = msgspec.msgpack.decode(item.value, type=HostEntry)
                 self.hosts[item.key] = RegisteredHost(entry, item.lease, item.create_revision)
-                self.min_validity_s = max(self.min_validity_s, entry.min_validity_s or entry.validity_s)
+                self.min_validity_s = max(self.min_validity_s, entry.min_validity_s)
             elif kind == "slot":
                 slot = self.slots[int(name)]
                 slot.owner = int(item.value or b"0")
@@ -166,20 +151,9 @@ class SlotTable:
                 slot.lease = item.lease
                 # A handover overwrites the key, whereas a free slot has no key.
                 slot.was_free = is_new
-        if self.has_barrier:
-            self._exclude_outdated_hosts()
         self.mark_gone()
         on_change()
         self.notify()
-
-    def _exclude_outdated_hosts(self) -> None:
-        for key in [key for key, host in self.hosts.items() if not host.entry.reads_chunks]:
-            self.outdated_hosts[key] = self.hosts.pop(key)
-            logger.warning("%s", self.explain_outdated_hosts())
-
-    def explain_outdated_hosts(self) -> str:
-        nodes = ", ".join(host.entry.node_id for host in self.outdated_hosts.values())
-        return f"{self.name!r} has stored states above 512 KiB, so its hosts need zmesh 0.6 or later: upgrade {nodes}"
 
     def mark_gone(self) -> None:
         """Send no requests to nodes that count as dead. The requests wait until another node has the slots."""

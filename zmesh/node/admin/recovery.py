@@ -180,12 +180,6 @@ class RecoveryService:
 
     async def _survey(self, record: NodeRecord, members: Sequence[str]) -> list[tuple[str, ReplicaState]] | None:
         """The replicas of a node, each with the node's name; None if it does not answer."""
-        # Only older versions omit this field from their registry record.
-        if record.replicas is None:
-            raise UsageError(
-                f"{record.node_id} has a replica, and runs an older version of zmesh that cannot take part in a "
-                "recovery: upgrade it, or stop it"
-            )
         with suppress(TimeoutError, PeerLost):
             async with asyncio.timeout(SURVEY_TIMEOUT_S):
                 states = await self._ask(record.node_id, None)

@@ -24,7 +24,7 @@ class NodeDirectory(NamedTuple):
     use: NameUse
     is_named_by_user: bool = False
     has_state: bool = False
-    # The nodes that had its shared state when it last stopped. None means that it was killed, or ran an older version.
+    # The nodes that had its shared state when it last stopped. None means that it was killed, or has stored no record.
     holders: Holders | None = None
     # A value that changes with its journal of durable messages, or None if it has no journal.
     journal_version: Hashable = None
@@ -70,11 +70,8 @@ class MachineHome(Protocol):
     def is_named_by_user(self, name: str) -> bool:
         """Whether a node gets this name only by asking for it. Blocks."""
 
-    def summarize_journal(self, name: str, *, may_borrow: bool) -> JournalSummary | None:
-        """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``.
-
-        Without ``may_borrow``, the name stays free, and all starts in this home wait instead.
-        """
+    def summarize_journal(self, name: str) -> JournalSummary | None:
+        """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
         """Read the ``InboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""

@@ -123,15 +123,9 @@ class KeystoreMachine:
             return not (has_generated_name(name) or is_worker_node(name))
         return not self._keystore.gives_out(name)
 
-    def summarize_journal(self, name: str, *, may_borrow: bool) -> JournalSummary | None:
-        path = self._nodes.path(name) / JOURNAL
-        if may_borrow:
-            with self._nodes.borrowed(name) as is_borrowed:
-                return summarize_file(path) if is_borrowed else None
-        with self._nodes.guard():
-            if self._nodes.use_of(name) is not NameUse.FREE:
-                return None
-            return summarize_file(path)
+    def summarize_journal(self, name: str) -> JournalSummary | None:
+        with self._nodes.borrowed(name) as is_borrowed:
+            return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
         stored = self._read_if_current(name, INBOX_INDEX_FILE, _decode_index)

@@ -40,9 +40,6 @@ IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
-# A program before 0.10 cannot start while its name is borrowed, so it gets this long to restart, unless a QUORUM
-# operation of this node needs it. The receivers and senders of durable messages wait longer than this for a revival.
-OLD_VERSION_RESTART_S: Final = 5.0
 # At most this many stopped nodes run at a time, because each has threads, loads its state, and connects to all others.
 # The replicas that a majority needs are exempt. The placement limits their number.
 MAX_RUNS: Final = 3
@@ -159,10 +156,6 @@ class Reviver:
         node = self._table.nodes.get(name)
         if node is None or node.is_self or node.record.client or not siblings.is_on_machine(name):
             return
-        if node.has_left and not node.record.can_recall_name:
-            siblings.old_version_left_at.setdefault(name, self._clock())
-        else:
-            siblings.old_version_left_at.pop(name, None)
         if self._is_running(name):
             siblings.running.add(name)
         elif name in siblings.running:
@@ -209,8 +202,7 @@ class Reviver:
         if self.first_reads.state in (ReadState.CHECKING, ReadState.RECOVERING):
             return now + RECOVERY_POLL_S
         awaits_mesh = bool(self._siblings.absent) and not self._initial_sync.is_complete()
-        awaits_restart = any(map(self._may_restart_soon, self._siblings.old_version_left_at))
-        if self._runs or awaits_mesh or awaits_restart or self._is_needed_name_locked():
+        if self._runs or awaits_mesh or self._is_needed_name_locked():
             return now + REVIVAL_POLL_S
         intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
         return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
@@ -253,15 +245,9 @@ class Reviver:
             return not self._runs[name].revival.has_handed_over
         if directory.use is NameUse.BORROWED:
             return directory.holders is None or node is None or self._table.is_gone(name)
-        if name in self._siblings.old_version_left_at:
-            return False  # Such a version records no holders, but hands its state over before it leaves.
         # The mesh accepts messages for the agents of a dead node during the resume window. A revival would end that.
         is_expected_back = self.is_reserved(name) or (node is not None and bool(node.agents))
         return directory.use is NameUse.FREE and not is_expected_back
-
-    def _may_restart_soon(self, name: str) -> bool:
-        left_at = self._siblings.old_version_left_at.get(name)
-        return left_at is not None and self._clock() < left_at + OLD_VERSION_RESTART_S
 
     def _has_deliverable_messages(self, sibling: Sibling, revival: Revival | None = None) -> bool:
         name = sibling.directory.name
@@ -270,14 +256,12 @@ class Reviver:
             summary = revival.summary
         if summary is None or not sibling.delivers or self._is_stopping or self.is_reserved(name):
             return False
-        return not self._may_restart_soon(name) and self._durable.can_progress(name, summary)
+        return self._durable.can_progress(name, summary)
 
     def _is_needed_for_majority(self, sibling: Sibling) -> bool:
         name = sibling.directory.name
         if not sibling.is_on_machine:
             return name in self._siblings.needed_other_names
-        if self._may_restart_soon(name) and not self._weak.open_quorums:
-            return False
         return not self._config.client and self._weak.shard_map.is_needed_for_majority(name)
 
     def _has_awaited_write(self, sibling: Sibling) -> bool:
@@ -318,8 +302,7 @@ class Reviver:
         if not (has_messages or has_shards) or not self._initial_sync.ended_without_timeout():
             revival.responsive_peers = tuple(each.node_id for each in self._registry.records_up() if not each.client)
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
-        has_left = directory.holders is not None or directory.name in self._siblings.old_version_left_at
-        was_killed = directory.has_state and not has_left
+        was_killed = directory.has_state and directory.holders is None
         stays_until = now + AFTER_KILL_S if was_killed else now
         self._runs[directory.name] = _Run(revival, task, stays_until, now + TURN_S)
         if self._config.client:

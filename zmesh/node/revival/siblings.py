@@ -84,8 +84,6 @@ class Siblings:
         self.absent: dict[str, Sibling] = {}
         # The siblings that the registry lists as running programs. Their directories are not read.
         self.running: set[str] = set()
-        # These siblings ran a version before 0.10, which cannot recall a borrowed name, and left normally at this time.
-        self.old_version_left_at: dict[str, float] = {}
         self.includes_whole_home = False
         # These nodes of the home have another machine name, and a shard has no majority without them.
         self.needed_other_names: set[str] = set()
@@ -224,8 +222,7 @@ class Siblings:
         directory = sibling.directory
         sibling.summary = None
         try:
-            may_borrow = directory.name not in self.old_version_left_at
-            sibling.summary = await in_thread(self._machine.summarize_journal, directory.name, may_borrow=may_borrow)
+            sibling.summary = await in_thread(self._machine.summarize_journal, directory.name)
         except NetworkError as error:
             sibling.readings.add(self._clock(), str(error))
             return

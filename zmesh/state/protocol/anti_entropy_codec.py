@@ -4,7 +4,7 @@
 of one write. Its writer, a *replica*, numbers its writes from 1.
 
 The structures of ``crdt.py`` and ``anti_entropy_messages.py`` define the format and its limits.
-Only a ``CausalContext`` has another form in memory. Elements that a later version appends to an array are ignored.
+Only a ``CausalContext`` has another form in memory. Surplus elements at the end of an array are ignored.
 
 A context is the set of writes that a copy has seen. It is encoded with one entry for each writer: ``["a", 3, [[7,
 8]]]`` stands for the writes 1 to 3, 7 and 8 of the replica id "a". In memory, the 3 is in the context's ``vector``, and

@@ -28,8 +28,8 @@ BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
 # A hash has 64 bits, because MessagePack has no larger integers.
 Hash = Annotated[int, Meta(ge=0)]
 MAX_LEFT_MS: Final = 1 << 61  # With this bound, the sum of a time and a ttl is still a ``Count``.
-# Since version 0.9, a message lists the remaining ttl of each item that expires, in the order of its items. An entry is
-# None if the sender does not know the ttl.
+# A message lists the remaining ttl of each item that expires, in the order of its items. An entry is None if the
+# sender does not know the ttl.
 Ttls = tuple[Annotated[int, Meta(ge=-MAX_LEFT_MS, le=MAX_LEFT_MS)] | None, ...]
 
 
@@ -39,7 +39,7 @@ class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
     shard: ShardNumber
     context: CausalContext
     total: Hash  # This hash covers all items.
-    # An observer that needs only a part of the shard names that part here. Since version 0.8.
+    # An observer that needs only a part of the shard names that part here.
     scope: ShardScope | None = None
     # If set, the digest describes only the part that an observer has asked for, and repeats its ``ShardScope.tag``.
     projected_for: Count | None = None
@@ -51,7 +51,7 @@ class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
     epoch: Count
     shards: tuple[ShardDigest, ...]
     is_answer: bool
-    serial: Count = 0  # Since version 0.8, a node numbers its digests.
+    serial: Count = 0  # ``DigestHistory.abbreviate`` numbers each digest that is sent.
     # The receiver must remember the contexts of these shards. Each pair has a shard number and the serial of an earlier
     # digest. The shard's context has only the changes since that digest, or is complete if the serial is 0.
     bases: tuple[tuple[ShardNumber, Count], ...] = ()
@@ -73,7 +73,7 @@ class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
     buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
     # Only items after this position are to be listed. None requests the first page.
     after: Cursor | None
-    scope: ShardScope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
+    scope: ShardScope | None = None  # Only this part of the shard is to be listed.
 
 
 class KeyListing(Struct, array_like=True, frozen=True, gc=False):
@@ -126,7 +126,7 @@ class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
     epoch: Count
     shard: ShardNumber
     key: Key
-    known: tuple[Dot, ...] | None = None  # These are the sender's items of the key. Since version 0.8.
+    known: tuple[Dot, ...] | None = None  # These are the sender's items of the key.
 
 
 class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -192,15 +192,14 @@ class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
 
 
 class ObserveSome(Observe, frozen=True, tag=12):
-    """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
+    """Like ``Observe``, but asks only for the changes that meet these interests."""
 
     # Each interest is the hash of a key, or of one element or field of a key, that the observer needs.
     interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
-    sends_scopes: bool = False  # Whether the observer can send a ``ShardScope``. Since version 0.8.
 
 
 class PatchedPush(Push, frozen=True, tag=13):
-    """A ``Push`` in which versioned values may be edits of the values that they replace. Since version 0.8."""
+    """A ``Push`` in which versioned values may be edits of the values that they replace."""
 
 
 class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):

@@ -12,8 +12,7 @@ the value's key. The keys of chunks and manifests end with a space and the uploa
 | an actor | ``NAME/PATH``      | ``~job/~state/chunk/0/NAME/PATH`` | ``~job/NAME/state/PATH``          |
 
 The access policy explains this layout. Whoever may call NAME may read its manifests, whereas a chunk needs the same
-permissions as its value's key. Even an actor's chunks are below ``~job/``, because the Raft store may run on nodes with
-an older zmesh. Those protect ``~job/``, but would let any node read the keys below a new prefix.
+permissions as its value's key. An actor's chunks are below ``~job/`` too, so one prefix covers all chunks.
 """
 
 from __future__ import annotations
@@ -35,7 +34,8 @@ MAX_VALUE_BYTES: Final = 16 * KIB * KIB + 64 * KIB
 MAX_JSON_VALUE_BYTES: Final = MAX_VALUE_BYTES * 4 // 3
 # The limit lets one transaction delete all chunks of a value, and suffices for the JSON of a job's largest result.
 MAX_CHUNKS: Final = 100
-# The first byte is invalid in MessagePack, JSON and UTF-8, so an earlier version fails to decode a reference.
+# Stored references begin with exactly these bytes. The first is invalid in MessagePack, JSON and UTF-8, so a reference
+# cannot be decoded as a value by mistake.
 _MARK: Final = b"\xc1this large value needs zmesh 0.6 or later"
 _FIELDS: Final = struct.Struct("8sB32s")
 

@@ -70,7 +70,7 @@ _histories_decoder: Final = LateDecoder(HistoryTable)
 
 
 def with_histories(data: bytes, table: Mapping[str, History]) -> bytes:
-    """Append the histories of members to an encoded message, as an element that earlier versions ignore."""
+    """Append the histories of members to an encoded message, as one more element of its array."""
     longer_array_head = bytes((data[0] + 1,))
     return b"".join((longer_array_head, memoryview(data)[1:], _encode(table)))
 
@@ -216,7 +216,7 @@ _Leases = Annotated[list[Number], Meta(max_length=MAX_COMMANDS)]
 
 
 # A request's ``flow`` lets the leader answer with a placeholder instead of the result. It has one of the next two
-# values, or 0. Earlier versions do not send the field, and ignore it.
+# values, or 0.
 MAY_DEFER: Final = 1  # A large result may be replaced by ``DEFERRED`` and its size in decimal digits.
 ASKS_PROGRESS: Final = 2  # The result may be replaced by ``TRANSFERRING``.
 DEFERRED: Final = b"\xc1"  # No MessagePack value begins with this byte.
@@ -244,7 +244,7 @@ class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     request_id: Number
     results: _Parts
-    # The leader reports the store's size and its limit, in bytes. Earlier versions send neither.
+    # The leader reports the store's size and its limit, in bytes.
     usage: tuple[Number, Number] = (0, 0)
 
 

@@ -114,7 +114,7 @@ class AgeRange(Range, frozen=True):
     holder's (5), and ``count=1, created_by=11`` reads that of the last waiter's predecessor (9).
 
     It is encoded as a ``Range`` with two more elements. Only the leader decodes those, and only in reads that bypass
-    the log, so all versions apply the log alike. A leader before version 0.7 answers as for the ``Range``.
+    the log. In a command of the log, it is a plain ``Range``.
     """
 
     count: Annotated[int, Meta(ge=0, le=RANGE_LIMIT)] = 0  # With 0, this is a plain ``Range``.

@@ -18,7 +18,7 @@ from math import inf
 from typing import Final
 
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
+from zmesh.base.records import NodeRecord, StrongPart
 from zmesh.errors import KeystoreError, MinorityPartition
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
@@ -40,7 +40,7 @@ CHECK_S: Final = 1.0
 OPENING_S: Final = 10.0
 # If no member is up, this many nodes are asked whether there is a store.
 MAX_NODES_ASKED: Final = 3
-# A leader of an earlier version chooses at most this many voters.
+# While nobody has named the voters, at most this many members are assumed to vote.
 USUAL_VOTERS: Final = 3
 NO_REPLICA: Final = (
     "no node with a replica of the Raft store was found. If this node has just joined, or a slow disk is still "
@@ -273,11 +273,10 @@ class QuorumMonitor:
             return True
         # A voter would have heard from the leader directly, so it does not rely on the records.
         is_voter = status is not None and own_member in self.voters
-        if is_voter or not records:
+        if is_voter:
             return False
-        leaders = [record for record in records if record.voters]
-        # A leader of an earlier version does not list the voters, so any member of such a version may lead.
-        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in records)
+        # Only a leader lists the voters in its record.
+        return any(record.voters for record in records)
 
     def _time_unopened_replicas(self, now: float, *, lacks_majority: bool, is_opening: bool) -> None:
         """Start or reset the timer for voters that are up, but have not opened their replicas.
@@ -320,7 +319,7 @@ class QuorumMonitor:
         self._next_check_at = self._clock() + CHECK_S
         self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
         if not self._has_check_failed and not self._placement.current.has_announced_leader:
-            # The leader is of an earlier version, and may have changed the voters without announcing that.
+            # A leader has answered whose record has not arrived yet, and it may have changed the voters.
             self.voters = ()
 
     def answered(self) -> None:

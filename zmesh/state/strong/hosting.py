@@ -115,9 +115,6 @@ class HostingRules:
             return True
         if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
             return False
-        if name in self._placement.current.nodes and not self._placement.current.supports_hosting(name):
-            # Taking over is unsafe: the node ``name`` runs an older zmesh release, which ignores the replica's lock.
-            return False
         # An access policy grants rights by machine name. So under a policy, the node and the replica must have the same
         # machine name.
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
@@ -237,8 +234,8 @@ class ReplicaHost:
     For example, the node ``m/a`` creates the replica ``m/a``, and exits. The node ``m/b`` finds the files, locks them,
     and announces that it hosts ``m/a``. The other members now send that replica's messages to ``m/b``.
 
-    An older zmesh release may have left several voting replicas on one machine. One node then runs them all, until the
-    Raft leader has removed the extra replicas.
+    A home directory can contain several voting replicas of one machine. One node then runs them all, until the Raft
+    leader has removed the extra replicas.
 
     Use this class only on the event loop's thread.
     """
@@ -475,7 +472,6 @@ class ReplicaHost:
             self._incidents,
             source="" if name == self._own else name,
             is_up=self._quorum_monitor.is_up,
-            supports_rest=self._placement.current.supports_rest,
             has_met_peers=self._has_met_peers,
             members_up=lambda: [member for member in self._quorum_monitor.members_up() if member != name],
             changed=self._changed,
@@ -659,8 +655,8 @@ class ReplicaHost:
         """Send a message from the local Raft replica ``sender`` to the replica ``receiver``. The message may be lost.
 
         A replica normally has the same name as its node, so the payload needs no addresses. If either replica has moved
-        to another node, the payload is wrapped in a ``MemberMessage`` that names both replicas. Wrapped messages are
-        not sent to older zmesh releases, which cannot read them.
+        to another node, the payload is wrapped in a ``MemberMessage`` that names both replicas. A wrapped message goes
+        only to a node that is up, and may run a replica.
 
         ``stream`` selects one of the channel's queues to the other node. The queues take turns.
         """
@@ -673,7 +669,7 @@ class ReplicaHost:
                 continue
             if sender == self._own and host == receiver:
                 self._channel.send(host, service, payload, is_urgent=True, stream=stream)
-            elif placement.supports_hosting(host):
+            elif host in placement.nodes:
                 data = encode_member_message(MemberMessage(sender, receiver, service, payload))
                 self._channel.send(host, Service.MEMBERS, data, is_urgent=True, stream=stream)
 

@@ -460,9 +460,6 @@ class ReplicaAnnouncer:
         if led_group is not None:
             # While the voters are changing, ``outgoing`` has the old ones, which stay announced until the end.
             voters = led_group.outgoing or led_group.voters
-        # Earlier versions would consider a voter missing if no node has its name.
-        if self._host.placement.has_earlier_versions:
-            voters = tuple(map(self._host.host_of, voters))
         if voters != self._voters and not self._host.is_leaving:
             self._voters = voters
             self._announce(voters=voters)
@@ -711,7 +708,7 @@ def _leaving_members(announcements: Sequence[KeyValue], placement: ReplicaPlacem
     """The members that have announced their shutdown, and whose host has not changed or restarted since."""
     announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in announcements}
     for record in placement.member_records():
-        # Earlier versions announce no incarnation.
+        # A stored announcement holds the incarnation of the host, or is empty.
         incarnation = announced.get(record.node_id) or b""
         if incarnation.isdigit() and int(incarnation) != record.incarnation:
             del announced[record.node_id]

@@ -152,11 +152,11 @@ class RaftReplica:
         settings: RaftSettings,
         rng: random.Random,
         tasks: Tasks,
-        supports_rest: Callable[[str], bool],
+        is_up: Callable[[str], bool],
     ) -> None:
         """Start Raft from ``file``, which is open and belongs to the group.
 
-        ``send`` may lose a message. ``rng`` draws election timeouts. ``supports_rest`` is passed to ``Raft``.
+        ``send`` may lose a message. ``rng`` draws election timeouts. ``is_up`` is passed to ``Raft``.
         """
         # The import is deferred, because most nodes never run a replica.
         from zmesh.state.protocol.raft.node import Raft
@@ -171,7 +171,7 @@ class RaftReplica:
         self._file = file
         self._send = send
         self._server = server
-        self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings, supports_rest)
+        self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings, is_up)
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
         # These committed entries, and the reads behind them, wait for later iterations of the event loop.
         self._backlog: deque[Apply | ReadsReady] = deque()

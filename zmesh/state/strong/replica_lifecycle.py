@@ -160,7 +160,6 @@ class ReplicaLifecycle:
         *,
         source: str,
         is_up: Callable[[str], bool],
-        supports_rest: Callable[[str], bool],
         has_met_peers: Callable[[], bool],
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
@@ -181,7 +180,6 @@ class ReplicaLifecycle:
         self._clock = clock
         self._incidents = incidents
         self._is_up = is_up
-        self._supports_rest = supports_rest
         # This tells whether the node has met the peers that it expects, or has waited long enough for them. Until then,
         # ``members_up`` may be incomplete.
         self._has_met_peers = has_met_peers
@@ -303,7 +301,7 @@ class ReplicaLifecycle:
             settings.raft,
             settings.rng,
             Tasks(self._incidents),
-            self._supports_rest,
+            self._is_up,
         )
         self._histories.start(
             StoredHistories(format=1, group_id=file.group_id, floor=floor, table=dict(table)), self.replica

@@ -677,8 +677,7 @@ def _checksum(row: int, data: bytes) -> int:
 # -- large values ------------------------------------------------------------------------------------------------------
 #
 # Large values are also rows of the table ``pieces``, with higher row ids than any snapshot's pieces. All snapshots
-# share them. Writing the first large value raises the file's version. An older release, which would mistake the
-# references for empty values, then refuses the file.
+# share them. Writing the first large value raises the file's version.
 
 # A value's row id is this offset plus its number.
 _VALUE_ROW_OFFSET: Final = 1 << 32

@@ -106,14 +106,14 @@ class AvailableNode(NamedTuple):
 
     @classmethod
     def of(cls, record: NodeRecord) -> AvailableNode:
-        voter_preference = record.voter_preference
-        # A node of another version may announce an unknown preference. Its name then decides.
-        if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:
-            voter_preference = VoterPreference.UNNAMED if "/" in record.node_id else VoterPreference.NAMED
-        name = record.node_id
-        is_relayed = bool(record.via)  # ``via`` lists the node's relays.
         return cls(
-            name, record.zone, record.incarnation, record.machine, voter_preference, record.voter_count, is_relayed
+            record.node_id,
+            record.zone,
+            record.incarnation,
+            record.machine,
+            record.voter_preference,
+            record.voter_count,
+            is_relayed=bool(record.via),  # ``via`` lists the node's relays.
         )
 
     @property

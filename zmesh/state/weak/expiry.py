@@ -50,9 +50,9 @@ class ItemTtls:
     times differ, and correcting an expiry cannot bring a removed item back.
 
     A correction never moves an expiry before the time that the item came with, because this node's clock may be the
-    wrong one. An earlier time would be dangerous where only ``expires_ms`` is known: after a restart, and on nodes
-    older than zmesh 0.9. They would trust it, and remove the value from all copies too soon. Items that come from the
-    disk or from such a node have no known ttl, and keep their ``expires_ms``.
+    wrong one. An earlier time would be dangerous where only ``expires_ms`` is known, as after a restart. The node
+    would trust it, and remove the value from all copies too soon. Items that come from a disk have no known ttl, and
+    keep their ``expires_ms``.
     """
 
     def __init__(self, wall_ms: Callable[[], int], steps: ClockSteps, committer: Committer) -> None:

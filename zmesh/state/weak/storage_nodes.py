@@ -30,9 +30,7 @@ from zmesh.state.weak.access_check import WeakAccessCheck
 
 # The placement depends only on these fields of a record. Others, such as its subscriptions, may change all the time.
 # ``is_in_full_epoch`` must stay last, because ``_member_changed`` slices it off.
-_placement_fields: Final = attrgetter(
-    "node_id", "incarnation", "zone", "machine", "certificate", "protocol_revision", "is_in_full_epoch"
-)
+_placement_fields: Final = attrgetter("node_id", "incarnation", "zone", "machine", "certificate", "is_in_full_epoch")
 
 
 class StorageNodes:
@@ -110,11 +108,7 @@ class StorageNodes:
     def find_candidates(self) -> list[PlacementCandidate]:
         """Return the live nodes that may store shards, sorted by name. Callers must not modify the list.
 
-        Nodes on ephemeral machines could all vanish at once, so they are used only in two cases:
-
-        - No other eligible node is up.
-        - An eligible node runs an older zmesh version. That version uses ephemeral machines like any other, and all
-          nodes must compute the same placement.
+        Nodes on ephemeral machines could all vanish at once, so they are used only if no other eligible node is up.
         """
         self._refresh_member_cache()
         return self._live_candidates
@@ -140,41 +134,19 @@ class StorageNodes:
     # -- placement before there is an epoch ----------------------------------------------------------------------------
 
     def choose_without_epoch(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
-        """Choose the nodes that store shards when no agreed placement applies, normally one candidate per machine.
-
-        Older zmesh versions choose every candidate. While an eligible node runs such a version, this method does the
-        same, because all nodes must compute the same result.
-        """
-        return one_per_machine(candidates, self.machine_ids()) if self.all_place_by_machine() else tuple(candidates)
+        """Choose the nodes that store shards when no agreed placement applies, normally one candidate per machine."""
+        return one_per_machine(candidates, self.machine_ids())
 
     def first_epoch_nodes(self) -> tuple[PlacementCandidate, ...]:
         """Return the nodes of the first epoch, which leaves all shards where they are."""
         chosen = self.choose_without_epoch(self.find_candidates())
-        return nodes_with_shards(chosen) if len(chosen) > MAX_NODES and self.all_support_full_epochs() else chosen
+        return nodes_with_shards(chosen) if len(chosen) > MAX_NODES else chosen
 
     def may_be_unaware_replica(self) -> bool:
         """Whether a large mesh's first epoch may have made this node a replica, although it has heard of no epoch."""
         # Nodes that have just left still count for the size, because the epoch may have been written before.
         members = [node for node in self._registry.table.nodes.values() if not node.record.client]
         return len(members) >= MAX_NODES and any(node == self._own for node, _ in self.first_epoch_nodes())
-
-    # -- what older zmesh versions support -----------------------------------------------------------------------------
-
-    def supports_interests(self, node_id: str) -> bool:
-        """Whether a node can send just the requested changes to an *observer*, a non-replica that uses a shard."""
-        node = self._registry.table.nodes.get(node_id)
-        return node is not None and node.record.supports_state_interests
-
-    def all_place_by_machine(self) -> bool:
-        return all(record.places_by_machine for record in self.eligible_records())
-
-    def all_support_full_epochs(self) -> bool:
-        """Whether all nodes that may store shards know that an epoch can leave out machines."""
-        return all(record.supports_full_epochs for record in self.eligible_records())
-
-    def all_support_oversized_epochs(self) -> bool:
-        """Whether all nodes that may store shards know that an epoch can stay above ``MAX_NODES``."""
-        return all(record.supports_oversized_epochs for record in self.eligible_records())
 
     # -- the cache -----------------------------------------------------------------------------------------------------
 
@@ -217,14 +189,6 @@ class StorageNodes:
         self._fields_by_node = fields
         self._version += 1
         self._eligible = sorted(eligible, key=attrgetter("node_id"))
-        preferred = _prefer_permanent(self._eligible)
+        permanent = [record for record in self._eligible if not is_ephemeral(record.certificate)]
+        preferred = permanent or self._eligible
         self._live_candidates = [PlacementCandidate(record.node_id, record.zone) for record in preferred]
-
-
-def _prefer_permanent(eligible: list[NodeRecord]) -> list[NodeRecord]:
-    """Leave out the nodes on ephemeral machines, except in the two cases that ``find_candidates`` lists."""
-    # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
-    if not all(record.sparse_heartbeats for record in eligible):
-        return eligible
-    permanent = [record for record in eligible if not is_ephemeral(record.certificate)]
-    return permanent or eligible

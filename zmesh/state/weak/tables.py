@@ -37,7 +37,7 @@ _DROP: Final = "DELETE FROM items WHERE place >= ? AND place < ?"
 _PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
 _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
 _BLOB_CRC_BITS: Final = 32
-_VERSION_WITH_SPLIT_SHARDS: Final = 2  # Versions before 0.8 would misread such a shard, so they must refuse the file.
+_VERSION_WITH_SPLIT_SHARDS: Final = 2  # A file gets this version with its first split shard.
 
 # A row key (column ``place``) is one byte for the shard, followed by the key, such as ``b"\x05visits"``. The row
 # ``b"\x05"`` holds the context of shard 5. A *split* shard stores its context in one row per writer instead.
@@ -84,7 +84,7 @@ class Shards:
         self.marker = journal.run(_read_marker)
 
     def write_marker(self, marker: bytes, done: Done[None] | None = None) -> None:
-        """Replace the ``DiskMarker``, a few bytes about the file itself. Earlier versions leave it untouched."""
+        """Replace the ``DiskMarker``, a few bytes about the file itself."""
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (marker, crc32(marker)))

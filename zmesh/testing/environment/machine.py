@@ -162,7 +162,7 @@ class SimulatedMachineHome:
     def is_named_by_user(self, name: str) -> bool:
         return not (has_generated_name(name) or is_worker_node(name))
 
-    def summarize_journal(self, name: str, *, may_borrow: bool) -> JournalSummary | None:
+    def summarize_journal(self, name: str) -> JournalSummary | None:
         if self._machine.use_of(name) is not NameUse.FREE:
             return None
         return SimulatedMessages(self._machine.hosts[name]).summary()

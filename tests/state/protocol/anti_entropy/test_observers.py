@@ -6,8 +6,7 @@ import pytest
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
-from zmesh.state.protocol.anti_entropy_messages import Digest, ObserveSome, Push
+from zmesh.state.protocol.anti_entropy_messages import Digest, Push
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.interests import Need, interest_in, interest_in_removals
 
@@ -144,15 +143,3 @@ def test_idle_replicas_compare_rarely_but_repair_a_lost_write_at_once() -> None:
         mesh.machines["a"].committed(mesh.now, NUMBER)  # Its push is not sent.
         mesh.run_for(2.2)
         assert total(mesh, "b") == count
-
-
-def test_a_released_home_is_asked_for_all_changes() -> None:
-    mesh = Mesh(["home", "robot"], only(NUMBER, "home"))
-    robot = mesh.machines["robot"] = AntiEntropy("robot", "robot~1", supports_interests=lambda _node: False)
-    mesh.place(mesh.replicas)
-    mesh.connect("robot")
-    mesh.do("robot", robot.follow(NUMBER, frozenset()) + robot.observe(NUMBER))
-    mesh.run_for(3.0)
-    add(mesh, "home")
-    assert total(mesh, "robot") == 1
-    assert not count_sent(mesh, ObserveSome)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from msgspec.structs import replace
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt, crdt_values
@@ -167,22 +166,6 @@ def test_a_client_continues_under_the_replica_id_of_the_previous_one() -> None:
         mesh.remove(name)
     shard = mesh.shard("a", NUMBER)
     assert (crdt.total(shard.items(KEY)), len(shard.context.vector)) == (12, 11)
-
-
-def test_a_released_replica_ignores_the_scope_and_lists_everything() -> None:
-    mesh = written_by(10)
-    receive = mesh.machines["a"].receive
-
-    def receive_as_released(now, sender, message):
-        if isinstance(message, Digest):
-            message = replace(message, shards=tuple(replace(each, scope=None) for each in message.shards))
-        return receive(now, sender, replace(message, scope=None) if isinstance(message, PageRequest) else message)
-
-    mesh.machines["a"].receive = receive_as_released
-    shard = follow(mesh, [(KEY, b"7")])
-    mesh.run_for(1.0)
-    assert synchronised(mesh) == [Synchronised(NUMBER, "a", 1)]
-    assert crdt.total(shard.items(KEY)) == 10
 
 
 # -- slow peers --------------------------------------------------------------------------------------------------------

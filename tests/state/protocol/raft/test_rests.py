@@ -73,10 +73,10 @@ def test_a_group_beats_once_per_second_after_three_quiet_seconds() -> None:
         assert raft.state.timeout_scale.factor(group.now) == 1, "a pause is no delay"
 
 
-@pytest.mark.parametrize("released", ["b", "d"], ids=["voter", "learner"])
-def test_a_group_with_a_released_member_never_rests(released: str) -> None:
+@pytest.mark.parametrize("down", ["b", "d"], ids=["voter", "learner"])
+def test_a_group_never_rests_while_the_mesh_lists_a_member_as_down(down: str) -> None:
     group = resting_group(learners="d")
-    group.rafts["a"].state.supports_rest = lambda name: name != released
+    group.rafts["a"].state.is_up = lambda name: name != down
     beats = heartbeats(group, 20.0, to="c")
     assert intervals_s(beats) == {HEARTBEAT_S}
     assert {kind for _, kind in beats} == {Append}

@@ -105,7 +105,6 @@ MESSAGES = st.one_of(
 
 
 VECTORS = accepted("10-anti-entropy", "message")
-RELEASED = accepted("10-anti-entropy", "message before 0.8")
 WRONG = refused("10-anti-entropy")
 
 
@@ -121,18 +120,6 @@ def test_a_vector_is_made_again_by_both_codecs(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
     assert encode_anti_entropy(decode_anti_entropy(data)) == data
-
-
-def test_a_message_of_a_released_node_has_no_scope() -> None:
-    digest, request, page, observe, read, answer = (decode_anti_entropy(data) for data, _ in RELEASED.values())
-    assert {(each.scope, each.projected_for) for each in digest.shards} == {(None, None)}
-    assert (request.scope, page.projected_for, observe.sends_scopes) == (None, None, False)
-    assert (digest.serial, digest.bases, read.known, answer.shared) == (0, (), None, None)
-
-
-def test_a_message_of_a_released_node_has_no_ttls() -> None:
-    vectors = accepted("10-anti-entropy", "message before 0.9").values()
-    assert [decode_anti_entropy(data).ttls_ms for data, _ in vectors] == [()] * 4
 
 
 def test_keys_and_hashes_are_as_the_page_says() -> None:

@@ -41,7 +41,7 @@ WRITERS_PER_ROUND: Final = 4
 # More gaps would make each commit slower.
 PROJECTION_ROUNDS: Final = 15
 FEW_GAPS: Final = 100
-# A request counts as lost after this time, because a node before version 0.8 may drop it without saying so.
+# A request counts as lost after this time, even if neither the link nor the other node has reported that.
 LOST_AFTER_S: Final = 60.0
 
 # This value of ``fallback_replicas`` means that no shard has any.

@@ -9,8 +9,7 @@ two messages, so a sender refers to earlier data, the *base*, and sends only the
 - For a versioned value, the base is the value that the write has replaced. The new value and its clock are sent as a
   *patch*, which is a list of byte edits. See ``with_patches``.
 
-The receiver restores exactly what the sender has. If it lacks the base, it says so, and gets the full form. Nodes
-before version 0.8 always get the full form.
+The receiver restores exactly what the sender has. If it lacks the base, it says so, and gets the full form.
 """
 
 from __future__ import annotations
@@ -45,7 +44,8 @@ class DigestHistory:
     """
 
     def __init__(self) -> None:
-        self.supports_bases = False  # The node has shown that it is of version 0.8 or later.
+        # Until its first digest on this connection, the node may have no base at all, so it gets the full form.
+        self.has_received_digest = False
         # Both dictionaries map a shard number to the serial of a digest and the full context in it.
         self.sent: dict[int, tuple[int, CausalContext]] = {}
         self._received: dict[int, tuple[int, CausalContext]] = {}
@@ -68,7 +68,7 @@ class DigestHistory:
             base_serial, base = self.sent.get(number, _NOTHING_EXCHANGED)
             self.sent[number] = serial, context
             # A difference can only add writes, so the context must still have all those of the base.
-            if self.supports_bases and base_serial != NO_BASE and context.includes(base):
+            if self.has_received_digest and base_serial != NO_BASE and context.includes(base):
                 bases[number] = base_serial
                 changed_entries = context.of_writers(context.writers_unlike(base))
                 shards.append(replace(shard_digest, context=changed_entries))
@@ -79,7 +79,7 @@ class DigestHistory:
 
     def expand(self, digest: Digest) -> tuple[Digest, list[int]]:
         """Undo ``abbreviate``. Also returns the shards that are left out because their bases are unknown."""
-        self.supports_bases = digest.serial > 0  # Earlier versions do not number their digests.
+        self.has_received_digest = True
         shards = []
         unknown = []
         bases = dict(digest.bases)

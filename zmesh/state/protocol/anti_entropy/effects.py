@@ -172,7 +172,7 @@ class EffectQueue:
 
     def _send_patches(self, copy: ShardCopy, delta: Delta, nodes: list[str], request_ids: Sequence[int]) -> list[str]:
         """Send the changes as patches where that is possible. Returns the nodes that were sent them."""
-        recipients = [node for node in nodes if node in self.histories and self.histories[node].supports_bases]
+        recipients = [node for node in nodes if node in self.histories and self.histories[node].has_received_digest]
         if not recipients:
             return []
         patched = tuple([with_patches(copy.shard, change) for change in delta])

@@ -116,12 +116,11 @@ class AntiEntropy:
         *,
         is_ephemeral: bool = False,
         may_forward: Callable[[str], bool] = lambda _node: True,
-        supports_interests: Callable[[str], bool] = lambda _node: True,
     ) -> None:
         """Create a machine without copies. An ephemeral node has no disk, and passes on its ``replica_id`` at its end.
 
         ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
-        a replica as its home. ``supports_interests`` is false for nodes before version 0.7, which send all changes.
+        a replica as its home.
         """
         # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
         # so that a client finds the replica id that the previous client has left at its home.
@@ -149,7 +148,7 @@ class AntiEntropy:
         self._pushes = _Pushes(self.copies, self._effects, self.quorums, settings)
         # Each machine starts at another round, which staggers their work.
         self.digests = DigestSender(node, self._placement, self._effects, first_round=self._machine_hash)
-        self._homes = _Homes(self._effects, self.digests, settings, may_forward, supports_interests)
+        self._homes = _Homes(self._effects, self.digests, settings, may_forward)
         digest_receiver = _DigestReceiver(
             self.copies, self._placement, self._effects, self._pushes, self.digests, self._homes, settings
         )
@@ -579,23 +578,23 @@ class AntiEntropy:
         else:
             interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
             if isinstance(observe, ObserveSome) and sender not in copy.observers:
-                self._start_comparison_with_observer(copy, sender, observe)
+                self._start_comparison_with_observer(copy, sender)
             copy.observers.add(sender, interests)
             if observe.is_new:
                 self._give_replica_id(copy, sender)
 
-    def _start_comparison_with_observer(self, copy: ShardCopy, observer: str, request: ObserveSome) -> None:
+    def _start_comparison_with_observer(self, copy: ShardCopy, observer: str) -> None:
         """Make a filtered observer that is not registered here compare its copy now.
 
         This node may have forgotten the observer after a lost connection, and sent it no changes since. The observer
         cannot know that, and its own next comparison may be minutes away.
         """
         has_few_writers = len(copy.shard.context.vector) <= self._settings.few_writers
-        if request.sends_scopes and not has_few_writers:
+        if has_few_writers:
+            digest = copy.digest()
+        else:
             # The whole digest would be long, so send an empty projection. The observer then names the part it needs.
             digest = ShardDigest(copy.number, CausalContext(), total=0, projected_for=UNKNOWN_SCOPE_TAG)
-        else:
-            digest = copy.digest()
         self._effects.send_digests(observer, [digest], is_answer=False)
 
     def _receive_unobserve(self, now: float, sender: str, unobserve: Unobserve) -> None:
@@ -845,13 +844,11 @@ class _Homes:
         digests: DigestSender,
         settings: AntiEntropySettings,
         may_forward: Callable[[str], bool],
-        supports_interests: Callable[[str], bool],
     ) -> None:
         self._effects = effects
         self._digests = digests
         self._settings = settings
         self._may_forward = may_forward
-        self._supports_interests = supports_interests
 
     def update(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
         """Ensure that an observer's copy has a home. A reminder repeats the request, which the home may have lost."""
@@ -871,8 +868,7 @@ class _Homes:
 
     def send_interests(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
         """Tell the home which changes to send, if that has changed."""
-        is_supported = self._supports_interests(copy.home)
-        interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
+        interests = copy.interests_to_announce(self._settings.few_writers)
         if is_forced or interests != copy.home_filter:
             self.set_filter(copy, interests)
             # A node without a disk that has not written yet asks for the replica id of an earlier client.
@@ -880,9 +876,7 @@ class _Homes:
             if interests is None:
                 self._effects.send(copy.home, Observe(copy.number, is_new))
             else:
-                self._effects.send(
-                    copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True)
-                )
+                self._effects.send(copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests))))
 
     def set_filter(self, copy: ShardCopy, interests: Interests) -> None:
         """Record which changes the home sends. If they are more, the copy must download what was left out."""

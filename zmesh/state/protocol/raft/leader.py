@@ -340,14 +340,14 @@ class Leader:
             self._rest_until = now + self.state.settings.rest_pause_s
 
     def _is_quiet(self, now: float) -> bool:
-        """Whether there was no work or delay for a while, and every peer is up to date, responds and can rest."""
+        """Whether there was no work or delay for a while, and every peer is up, has the whole log and responds."""
         state = self.state
         if now < self._awake_until or state.timeout_scale.factor(now) > 1:
             return False
         return all(
             peer.match == state.log.last_index
             and self._silence_s(now, peer) < 2 * state.settings.heartbeat_s
-            and state.supports_rest(peer.name)
+            and state.is_up(peer.name)
             for peer in self.peers.values()
         )
 

@@ -65,12 +65,12 @@ class RaftState:
         stored: StoredState,
         settings: RaftSettings,
         rng: random.Random,
-        supports_rest: Callable[[str], bool],
+        is_up: Callable[[str], bool],
     ) -> None:
         self.name = name
         self.group_id = group_id
         self.settings = settings
-        self.supports_rest = supports_rest
+        self.is_up = is_up
         self.term, self.vote = stored.hard_state
         self.snapshot = stored.point
         self.commit = stored.point.index  # The entries up to this index are committed.

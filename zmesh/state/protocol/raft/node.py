@@ -76,10 +76,10 @@ class Raft:
         stored: StoredState,
         rng: random.Random,
         settings: RaftSettings = DEFAULTS,
-        supports_rest: Callable[[str], bool] = lambda _member: True,
+        is_up: Callable[[str], bool] = lambda _member: True,
     ) -> None:
-        """Start as a follower. ``supports_rest`` returns whether a member's present process understands ``Rest``."""
-        self.state = RaftState(name, group_id, stored, settings, rng, supports_rest)
+        """Start as a follower. ``is_up`` returns whether the mesh lists a member as up, which a rest requires."""
+        self.state = RaftState(name, group_id, stored, settings, rng, is_up)
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
         # The ids of reads continue after this one when the node leads again.

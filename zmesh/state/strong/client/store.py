@@ -579,7 +579,7 @@ class StrongClient(StrongStore):
         if not await _poll(is_done, timeout_s=timeout_s):
             raise NetworkError(
                 f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
-                "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
+                "node may still be catching up; see 'zmesh raft status'"
             )
         return await self.report(timeout_s)
 
