@@ -30,7 +30,7 @@ class LeaveNotices:
     its answer are records of a link instead. The answer therefore arrives behind all messages for which the peer had
     chosen this node, and the handlers can stop once they have those.
 
-    Peers without a link, and those of earlier versions, learn from the record instead, if the exit is slow.
+    Peers without a link learn from the record instead, if the exit is slow.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class LeaveNotices:
         for link in self._links.all():
             self._tell(link.node_id)
         self._links.on_link.append(self._tell_soon)
-        # A new peer's link can exist before the registry knows the peer's version.
+        # A new peer's link can exist before the registry lists the peer.
         self._table.on_change.append(self._tell_soon)
 
     def _tell_soon(self, node_id: str) -> None:
