@@ -63,14 +63,11 @@ LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 class UnfetchedRecords(RecordStore):
     """A stub that never fetches membership records, so that the benchmark measures only gossip traffic.
 
-    It takes every node for a server of this version.
+    It takes every node for a server.
     """
 
     def kind_of(self, alive: Alive) -> NodeKind:
         return NodeKind.SERVER
-
-    def accepts_pauses(self, node_id: str) -> bool:
-        return True
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Ignore the changes."""

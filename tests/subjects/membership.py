@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
@@ -167,21 +167,12 @@ class MembershipMesh:
         self.told: list[tuple[float, str, NotifyMember]] = []  # true time, the node that reported, what
         self.reports: list[tuple[str, ReportIncident]] = []
 
-    def place(
-        self, layout: Mapping[str, tuple[str, NodeKind]], released: Container[str] = (), revision: int = 0
-    ) -> None:
-        """Give each node its machine and its kind. Otherwise each is a server on a machine of its own.
-
-        The ``released`` nodes have that ``revision``. By default they act as version 0.6, which knows no pauses.
-        """
+    def place(self, layout: Mapping[str, tuple[str, NodeKind]]) -> None:
+        """Give each node its machine and its kind. Otherwise each is a server on a machine of its own."""
 
         def record_of(node_id: str) -> bytes:
-            kind = layout[node_id][1]
-            record = make_record(node_id, 0, "host")
-            is_sparse = kind is not NodeKind.EARLIER
-            if node_id in released or not is_sparse:
-                record = replace(record, protocol_revision=revision)
-            return encode_record(replace(record, client=kind is NodeKind.CLIENT, sparse_heartbeats=is_sparse))
+            is_client = layout[node_id][1] is NodeKind.CLIENT
+            return encode_record(replace(make_record(node_id, 0, "host"), client=is_client))
 
         self.record_of = record_of
         self.machine_of = lambda node_id: layout[node_id][0]
@@ -490,7 +481,7 @@ def _scale_down(world: World, fault: Fault) -> Callable[[], None]:
 
 
 class MachinesMembershipSubject(MembershipSubject):
-    """Servers, clients and earlier versions on up to eight machines. With some seeds, the view is wide at times."""
+    """Servers and clients on up to eight machines. With some seeds, the view is wide at times."""
 
     settings: ClassVar[Settings] = replace(
         MembershipSubject.settings, subject="membership-machines", nodes=12, settle_s=60.0
@@ -499,7 +490,7 @@ class MachinesMembershipSubject(MembershipSubject):
     def place(self, names: Sequence[str]) -> None:
         chance = random.Random(self.scenario.seed)
         machines = chance.randint(1, 8)
-        kinds = chance.choices(list(NodeKind), (6, chance.choice((0, 3, 12)), chance.choice((0, 0, 2))), k=len(names))
+        kinds = chance.choices((NodeKind.SERVER, NodeKind.CLIENT), (6, chance.choice((0, 3, 12))), k=len(names))
         near_size = chance.choice((32, 32, 32, len(names) - 1))
         self.mesh = MembershipMesh(self.world, replace(self.timings, near_size=near_size))
         self.mesh.place(
@@ -508,7 +499,7 @@ class MachinesMembershipSubject(MembershipSubject):
 
 
 class ResizingMembershipSubject(MachinesMembershipSubject):
-    """Servers of this version and of version 0.6, whose mesh keeps shrinking to a small one, and growing again."""
+    """Servers whose mesh keeps shrinking to a small one, and growing again."""
 
     settings: ClassVar[Settings] = replace(
         MembershipSubject.settings,
@@ -522,10 +513,9 @@ class ResizingMembershipSubject(MachinesMembershipSubject):
     def place(self, names: Sequence[str]) -> None:
         chance = random.Random(self.scenario.seed)
         machines = chance.choice((3, 8, 1000))
-        released = chance.sample(names, chance.choice((0, 0, len(names) // 3)))
         near_size = chance.choice((4, len(names) - 2, len(names) - 4))
         self.mesh = MembershipMesh(self.world, replace(self.timings, near_size=near_size, steady_s=4.0))
-        self.mesh.place({name: (f"m{chance.randrange(machines)}", NodeKind.SERVER) for name in names}, released)
+        self.mesh.place({name: (f"m{chance.randrange(machines)}", NodeKind.SERVER) for name in names})
 
 
 class WideMembershipSubject(MembershipSubject):

@@ -1,8 +1,7 @@
 """The certificate authority of a simulated mesh, and each host's copy of its rulings.
 
 A *ruling* is a signed decision of the authority. The first host signs them. The signatures are real, and so is the
-code that decides which rulings apply. Until a policy exists, heartbeats carry no digest of rulings, like those of
-earlier zmesh versions.
+code that decides which rulings apply.
 
 By default, the only rulings are policies. After ``certify``, nodes also have certificates, so that machines can have
 roles and can be revoked, and they keep an audit log.
@@ -158,13 +157,7 @@ class SimulatedRulings:
 
     @property
     def digest(self) -> int:
-        """The digest that heartbeats carry. It is 0, which means no digest, until a ruling can exist."""
-        has_policy = any(host.rulings is not None and host.rulings.policy for host in self._host.world.hosts.values())
-        return self._rulings.digest if has_policy or self._host.world in _ROLES else 0
-
-    @property
-    def known_digest(self) -> int:
-        """The digest of this host's rulings. Unlike ``digest``, it is also available before there is a policy."""
+        """The digest of this host's rulings, which its heartbeats carry."""
         return self._rulings.digest
 
     def data(self) -> tuple[bytes, ...]:

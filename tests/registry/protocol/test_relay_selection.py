@@ -34,7 +34,6 @@ class Laptop:
         self.reach_it = set()
         self.dead = set()
         self.closed = set()
-        self.old = set()
         self.hints = {}
         self.members = {"laptop", *relaying}
         self.tunnels = set()
@@ -65,8 +64,6 @@ class Laptop:
 
     def _answer(self, name, question):
         offers = name in self.relaying
-        if name in self.old:
-            return None
         if question is RelayQuestion.RELAY:
             return DialBack(offers_relay=offers, offset=8 * offers)
         failure = "" if name in self.reach_it else "nothing answers"
@@ -205,12 +202,10 @@ def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
 
 def test_each_dead_end_is_reported_with_its_cause():
     laptop = Laptop("closed")
-    laptop.old.add("old")
     laptop.closed.add("closed")
-    laptop.suspect_unreachable("old", "declining", "closed")
+    laptop.suspect_unreachable("declining", "closed")
     laptop.wait(TUNNEL_TIMEOUT_S)
     told = {each.node_id: each for each in laptop.told(PeerCannotDial)}
-    assert told["old"].answer is None
     assert (told["declining"].answer.failure, told["declining"].relay) == ("nothing answers", None)
     assert (told["closed"].failure, told["closed"].relay.offset) == ("refused", 8)
     assert not laptop.relays

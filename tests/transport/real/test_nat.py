@@ -265,18 +265,3 @@ def test_a_member_that_declines_or_is_revoked_does_not_relay(internet: Internet,
     server("revoke", "spare")
     laptop.sees(laptop, relays=[])
     soon(lambda: any(kind == "not_dialled" for kind, *_ in laptop("problems")), lambda: laptop("problems"))
-
-
-def test_a_released_node_continues_beside_a_hidden_one(
-    internet: Internet, mesh: Residents, version_without_relays: Path
-) -> None:
-    server = mesh.start("server", internet.machine())
-    old = mesh.start("old", internet.machine(), source=version_without_relays)
-    both_ways("talk", old, server)
-    server("changes")
-    laptop = mesh.start("laptop", hidden(internet), preset="lan")  # so that it would accuse the silent one soon
-    assert "upgrade it" in laptop.says("old replies to this node")
-    is_gone(old, seen_by=laptop)
-    both_ways("talk", laptop, server)
-    both_ways("talk", old, server)
-    assert not {"node_died old", "node_left old"} & set(server("changes"))

@@ -38,7 +38,6 @@ from zmesh.base.records import (
     Contact,
     MemberEventKind,
     NodeRecord,
-    RelayPart,
     contact_of,
     relays_of,
 )
@@ -179,7 +178,6 @@ class MembershipDriver:
         self.machine = Membership(
             own, settings, signer, context.random, record=encode_record(record), rulings=self.rulings
         )
-        self.machine.state.cannot_dial_this_node = self._cannot_dial_this_node
         self.enforcer = RulingEnforcer(context, self.rulings, listener.notify)
         self._routes = PeerRoutes(
             context.links,
@@ -269,15 +267,6 @@ class MembershipDriver:
     def record_of(self, node_id: str) -> NodeRecord | None:
         """The record of another member, if it has arrived."""
         return self._notices.record_of(node_id)
-
-    def _cannot_dial_this_node(self, node_id: str) -> bool:
-        """Whether a member must not be accused of silence, because it cannot dial this node.
-
-        That happens if this node is behind relays (``via``), and the member runs a zmesh that is too old to use them
-        (``RelayPart.UNKNOWN``). The nodes that the member can dial monitor it instead.
-        """
-        record = self._notices.record_of(node_id) if self.record.via else None
-        return record is not None and record.relay_part == RelayPart.UNKNOWN
 
     # -- messages from members -----------------------------------------------------------------------------------------
 

@@ -329,7 +329,7 @@ class NatTraversal:
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
         """Ask a member to dial this node, and call ``done`` with the result.
 
-        The result is None if the member does not reply, or if its zmesh version does not support the request.
+        The result is None if the member does not reply.
         """
 
         def answered(welcome: Welcome | None, _is_direct: bool) -> None:
@@ -378,11 +378,10 @@ class NatTraversal:
 
     def _forward_answer(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
         """Pass a peer's answer to the selector. A failed dial-back is ignored while this thread's timers are late."""
-        if welcome is None:
+        if welcome is None or welcome.dial_back is None:
             self._selector.unanswered(node_id)
             return
-        has_failed = welcome.dial_back and welcome.dial_back.failure
-        if has_failed and self._lateness.defers("relay"):
+        if welcome.dial_back.failure and self._lateness.defers("relay"):
             self._selector.unanswered(node_id)
         else:
             self._perform(
@@ -410,23 +409,12 @@ class NatTraversal:
     def _report_not_dialled(self, unreached: PeerCannotDial) -> None:
         """Report that a peer cannot connect to this node, with the remedy that fits the cause."""
         node_id = unreached.node_id
-        if unreached.answer is not None:
-            reason = self._explain_failed_dial_back(unreached, unreached.answer.failure)
-        elif self._seems_reachable():
-            # The peer's version is too old to report a failure, and the peer is probably just busy.
-            return
-        else:
-            reason = self._explain_old_peer(node_id)
+        reason = self._explain_failed_dial_back(unreached)
         if not self._was_heard_recently(node_id):
             symptom = f"{node_id} has not connected back to this node in time"
             self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason, symptom=symptom)
 
-    def _seems_reachable(self) -> bool:
-        """Whether this node has joined a small mesh without needing a relay."""
-        view = self._membership.view
-        return view.is_small_mesh and len(view) > 1 and not self._membership.record.via
-
-    def _explain_failed_dial_back(self, unreached: PeerCannotDial, failure: str | None) -> str:
+    def _explain_failed_dial_back(self, unreached: PeerCannotDial) -> str:
         via = unreached.relay
         if via is None:
             cause = f"there is no relay that both can reach: start a node without --no-relay, or {self._port_advice()}"
@@ -434,16 +422,7 @@ class NatTraversal:
             route = self._links.connected_route(via.relay)
             relay_first_port = None if route is None else route.port - CONTROL_PORT_OFFSET
             cause = explain_relay_failure(via, unreached.failure, relay_first_port)
-        return f"{unreached.node_id} cannot connect back to this node ({failure}), and {cause}"
-
-    def _explain_old_peer(self, node_id: str) -> str:
-        reason = (
-            f"{node_id} replies to this node, but does not connect back. It runs a version of zmesh that cannot "
-            f"reach nodes behind a NAT or a firewall: upgrade it, or {self._port_advice()}"
-        )
-        if len(self._membership.view) == 1:
-            reason += ". To join through an up-to-date node, use its address as the bootstrap address"
-        return reason
+        return f"{unreached.node_id} cannot connect back to this node ({unreached.answer.failure}), and {cause}"
 
     def _port_advice(self) -> str:
         first = self._membership.record.introduction_port

@@ -74,8 +74,7 @@ class OneWayDetector:
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (
             f"{node_id} can connect to this node, but does not respond at {host}: open its ports {first_port} to "
-            f"{first_port + PORTS_PER_NODE - 1} in its machine's firewall. If it is behind a NAT and runs an older "
-            "version of zmesh, upgrade it"
+            f"{first_port + PORTS_PER_NODE - 1} in its machine's firewall"
         )
         symptom = f"{node_id} does not answer this node's connections in time"
         self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason, symptom=symptom)

@@ -6,8 +6,7 @@ This runs on the control thread. See docs/design/21-relays.md.
 direct addresses, tries its relays, and sends it a report through a third node, until one path works.
 
 Two fields of a member's ``NodeRecord`` matter here. ``via`` lists the relays through which the member can be reached.
-``relay_part`` is ``OFFERS`` if the member relays for others, and ``UNKNOWN`` if its version is too old to use relays at
-all.
+``relay_part`` is ``OFFERS`` if the member relays for others.
 """
 
 from __future__ import annotations
@@ -194,13 +193,12 @@ class PathRepair:
     def _offer_path(self, contact: Contact) -> None:
         """Get a relay for this node, on the assumption that a silent member cannot dial it either.
 
-        Earlier versions ignore a ``PathReport``. Through the relay, such a member can reach this node, and learn of the
-        failure by asking to be dialled back.
+        Through the relay, the member can reach this node, and learn of the failure by asking to be dialled back, even
+        if no ``PathReport`` arrives.
         """
-        record = self._membership.record_of(contact.node_id)
-        can_use_relays = record is not None and record.relay_part != RelayPart.UNKNOWN
+        is_known = self._membership.record_of(contact.node_id) is not None
         is_heard = self._membership.heard_ms.get(contact.node_id, 0) > now_ms() - HEARD_MS
-        if can_use_relays and not is_heard:
+        if is_known and not is_heard:
             self._nat_traversal.presume_undialled(contact, self._relays(contact.node_id))
 
     # -- as the intermediary, and as the target ------------------------------------------------------------------------
@@ -268,9 +266,7 @@ class PathRepair:
         records = [
             record
             for record in self._membership.records()
-            if record.node_id not in (node_id, own.node_id)
-            and not record.client
-            and record.relay_part != RelayPart.UNKNOWN
+            if record.node_id not in (node_id, own.node_id) and not record.client
         ]
         direct = [record for record in records if record.node_id not in self._links.relayed]
         has_usable_direct = any(

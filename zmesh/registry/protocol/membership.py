@@ -114,7 +114,6 @@ class Membership:
         self.records = self.records_type(self.state, record)
         self.state.own_kind = kind_in(record)
         self.state.kind_of = self.records.kind_of
-        self.state.accepts_pauses = self.records.accepts_pauses
         self.state.busy_limit_of = self.records.busy_limit_of
         self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
         self._merger = ViewMerger(self.state, self._detector, self._self_state)

@@ -9,9 +9,8 @@ A *statement* is a signed ``Alive``, ``Left`` or ``Accusation``. Here, a *record
 ``Alive`` has only the record's hash, so records are fetched separately.
 
 Messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
-(docs/spec/06-membership.md). A new field goes last and has a default, so that messages of older nodes remain valid. The
-limits in the annotations are checked when a message is decoded (``zmesh/registry/protocol/codec.py``), not when it is
-created.
+(docs/spec/06-membership.md). The limits in the annotations are checked when a message is decoded
+(``zmesh/registry/protocol/codec.py``), not when it is created.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ class Heartbeat(Struct, array_like=True, frozen=True, tag=32):
     loads: Annotated[
         tuple[tuple[Unsigned, Annotated[int, Meta(ge=0, le=MAX_LOAD)]], ...], Meta(max_length=MAX_LOADS)
     ] = ()
-    # The digest of the rulings that the sender knows, or 0 if it knows none.
+    # The digest of the rulings that the sender knows. A poll has 0.
     rulings: Unsigned = 0
     # How many of the next heartbeats skip this receiver.
     pause: Annotated[int, Meta(ge=0, le=MAX_PAUSE)] = 0

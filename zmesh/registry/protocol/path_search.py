@@ -81,7 +81,7 @@ class SendReport(Struct, frozen=True):
 class OfferPath(Struct, frozen=True):
     """Get a relay for this node, so that the member can reach it and ask for a dial-back.
 
-    This helps with members that run an earlier version, which ignores a ``PathReport``.
+    This helps if the member gets no ``PathReport``, or if its own relay does not repair the path.
     """
 
     contact: Contact

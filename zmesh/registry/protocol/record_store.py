@@ -121,14 +121,6 @@ class RecordStore:
         stored = self._stored.get(alive.node_id, _EMPTY_RECORD)
         return kind_in(stored.encoded) if stored.record_hash == alive.record_hash else None
 
-    def accepts_pauses(self, node_id: str) -> bool:
-        """Whether a node accepts pauses in a view of this size. Ask only once ``kind_of`` has found its record."""
-        try:
-            record = known_record(self._stored[node_id].encoded)
-        except (KeyError, ProtocolViolation):
-            return False
-        return record.supports_extra_polls if self.state.view.is_small_mesh else record.supports_heartbeat_pauses
-
     def busy_limit_of(self, node_id: str) -> float:
         """A node's busy limit in seconds, or 0 if it serves no functions.
 

@@ -85,10 +85,10 @@ class AnnounceRelays(Struct, frozen=True):
 
 
 class PeerCannotDial(Struct, frozen=True):
-    """A peer cannot reach this node. ``answer`` is None if it runs a version without relays."""
+    """A peer cannot reach this node."""
 
     node_id: str
-    answer: DialBack | None
+    answer: DialBack
     # If this node has tried a relay that the peer can reach, ``relay`` names it, and ``failure`` says why it has no
     # tunnel.
     failure: str = ""
@@ -241,20 +241,15 @@ class RelaySelector:
                 self._effects.append(Reconnect(restarts_handshakes=False))
         return self._take_effects()
 
-    def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
+    def answered(self, now: float, contact: Contact, answer: DialBack, *, is_direct: bool) -> list[RelayEffect]:
         """Process the answer to an ``AskPeer``.
 
         ``is_direct`` is false if it came through a relay. Such a peer cannot be a relay itself, whatever it offers.
         """
-        node_id = contact.node_id
         asked = self._open_questions.pop(contact.node_id, None)
         if asked is None:
             return []
-        if answer is None:
-            # The peer runs a version without relays.
-            self._drop(node_id)
-            self._effects.append(PeerCannotDial(node_id, None))
-        elif asked.question is RelayQuestion.RELAY:
+        if asked.question is RelayQuestion.RELAY:
             self._on_relay_answer(now, contact, answer, is_direct=is_direct)
         else:
             self._on_dial_back_answer(now, contact, answer, is_direct=is_direct)

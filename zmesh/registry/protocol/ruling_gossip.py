@@ -23,7 +23,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Departure, Removal
 from zmesh.registry.protocol.failure_detector import OUT_OF_SYNC, FailureDetector
 from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
-from zmesh.registry.protocol.view import MembershipState, NodeKind
+from zmesh.registry.protocol.view import MembershipState
 
 # The backoff between exchanges with a neighbour whose digest keeps differing.
 EXCHANGE: Final = Backoff(1.0, 64.0)
@@ -78,7 +78,7 @@ class RulingExchange:
         self._remove = remove
         self._detector = detector
         self._store = store
-        # The digest of each neighbour that supports rulings.
+        # The last digest that each neighbour has sent.
         self.digests: BoundedCache[str, int] = BoundedCache(MAX_TRACKED)
         # For each neighbour, the time of the last exchange, and the backoff after it.
         self._exchanged: BoundedCache[str, tuple[float, float]] = BoundedCache(MAX_TRACKED)
@@ -90,14 +90,11 @@ class RulingExchange:
         return self._store.digest
 
     def process_digest(self, sender: str, digest: int) -> None:
-        """Process the digest in a heartbeat, and exchange rulings if it differs. 0 means no support for rulings."""
+        """Process the digest in a heartbeat, and exchange rulings if it differs."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
             # Heartbeats that repeat this value can skip this method.
-            neighbour.synced_rulings_digest = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
-        if not digest:
-            self.digests.pop(sender, None)
-            return
+            neighbour.synced_rulings_digest = digest if digest == self._store.digest else OUT_OF_SYNC
         self.digests.put(sender, digest)
         if digest == self._store.digest:
             self._exchanged.pop(sender, None)
@@ -114,8 +111,7 @@ class RulingExchange:
 
     def received(self, sender: str, update: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
-        if update.digest:
-            self.digests.put(sender, update.digest)
+        self.digests.put(sender, update.digest)
         self.spread(self._store.merge(update.rulings), sender)
         if update.wants_answer and update.digest != self._store.digest:
             self.state.send(sender, RulingUpdate(self._store.digest, self._store.data()))
@@ -135,19 +131,12 @@ class RulingExchange:
         # ``heartbeat_partners`` are the neighbours that exchange heartbeats with this node. ``unconnected`` are those
         # that this node neither monitors nor sends announcements to.
         for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
-            if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
+            if node_id != source and node_id not in state.unconnected:
                 state.send(node_id, RulingUpdate(self._store.digest, rulings))
         self._report_own_revocation()
         self._update_exclusions()
         self._remove_excluded_members()
         state.effects.append(RulingsChanged())
-
-    def _reads_rulings(self, node_id: str) -> bool:
-        """Whether a neighbour's version supports rulings, as its record or the digest in its heartbeats shows."""
-        neighbour = self._detector.get(node_id)
-        # A node of an earlier version has the kind ``EARLIER`` instead.
-        has_recent_version = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
-        return has_recent_version or bool(self.digests.get(node_id))
 
     def _report_own_revocation(self) -> None:
         state = self.state

@@ -420,7 +420,7 @@ class SimulatedControl:
 
     def rulings_digest(self, node_id: str) -> int:
         process = self._process
-        return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+        return process.rulings.digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """Ask the membership protocol to check whether a member is still alive."""

@@ -10,11 +10,11 @@ from tests.registry.protocol.membership.test_monitoring import Machines, nodes
 from zmesh.base.config import MembershipSettings, Timings
 from zmesh.base.config.timings import PRESETS, membership_settings
 from zmesh.base.records import AccusationReason, MemberEventKind
+from zmesh.registry.protocol.failure_detector import FailureDetector, Neighbour
+from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Heartbeat, Refutation, SuspectQuery
 from zmesh.registry.protocol.view import NodeKind
 from zmesh.testing.conditions import EVERYONE, Rule
-
-LAST_WITHOUT_ALTERNATION = 10
 
 
 def heartbeats(mesh: Machines, sender: str, receiver: str) -> list[Heartbeat]:
@@ -66,14 +66,6 @@ def test_clients_on_other_machines_skip_only_one_heartbeat_at_a_time() -> None:
 def test_heartbeats_do_not_alternate_if_the_timeout_leaves_no_time_for_extra_polls() -> None:
     mesh = Machines(nodes(3, 1), settings=membership_settings(Timings(suspect_after_s=0.99)))
     assert list(pauses_at_rest(mesh).values()) == [{0}] * 6
-
-
-def test_earlier_version_and_its_ring_neighbours_exchange_every_heartbeat() -> None:
-    layout = nodes(6, 1)
-    earlier = next(iter(layout))
-    pauses = pauses_at_rest(Machines(layout, released=[earlier], revision=LAST_WITHOUT_ALTERNATION))
-    assert [pauses[pair] for pair in pauses if earlier in pair] == [{0}] * 4
-    assert {1} in pauses.values()
 
 
 def test_lost_heartbeat_restores_the_full_rate_and_alarms_nobody_else() -> None:
@@ -164,9 +156,17 @@ def test_first_three_heartbeats_of_a_new_view_reach_both_ring_neighbours(size: i
         assert {first, first + 1, first + 2} <= {beat.number for beat in heartbeats(mesh, node.node_id, partner)}
 
 
-def suspicions_under_loss(machines: int, loss: float, *, alternates: bool) -> int:
-    layout = nodes(machines, 1)
-    mesh = Machines(layout, released=() if alternates else layout, revision=LAST_WITHOUT_ALTERNATION)
+class _NeverAlternates(FailureDetector):
+    def _plan_alternation(self, neighbour: Neighbour) -> None:
+        neighbour.accepts_pauses = False
+
+
+class SendsEveryHeartbeat(Membership):
+    detector_type = _NeverAlternates
+
+
+def suspicions_under_loss(machines: int, loss: float, machine: type[Membership]) -> int:
+    mesh = Machines(nodes(machines, 1), machine=machine)
     mesh.world.network.apply(Rule(EVERYONE, EVERYONE, loss=loss))
     mesh.world.run_for(1500.0 / machines)
     assert mesh.reported(MemberEventKind.DIED) == set()
@@ -178,5 +178,5 @@ def suspicions_under_loss(machines: int, loss: float, *, alternates: bool) -> in
     [(8, 0.2), *(pytest.param(*case, marks=pytest.mark.slow) for case in [(3, 0.3), (4, 0.2), (8, 0.1), (32, 0.1)])],
 )
 def test_loss_causes_fewer_suspicions_than_with_every_heartbeat(machines: int, loss: float) -> None:
-    with_every_heartbeat = suspicions_under_loss(machines, loss, alternates=False)
-    assert suspicions_under_loss(machines, loss, alternates=True) < with_every_heartbeat
+    with_every_heartbeat = suspicions_under_loss(machines, loss, SendsEveryHeartbeat)
+    assert suspicions_under_loss(machines, loss, Membership) < with_every_heartbeat

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 import pytest
 
 from tests.subjects.membership import MachinesMembershipSubject, MembershipMesh, MembershipProcess
 from zmesh.base.config import MembershipSettings
 from zmesh.base.records import MemberEventKind
+from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Heartbeat, MembershipEffect, MembershipMessage, SendToAll, SendToNode
 from zmesh.registry.protocol.view import NodeKind
 from zmesh.testing.conditions import LAN, Rule
@@ -43,14 +44,13 @@ class Machines(MembershipMesh):
         self,
         layout: Layout,
         seed: int = 1,
-        released: Container[str] = (),
         settings: MembershipSettings | None = None,
-        revision: int = 0,
+        machine: type[Membership] = Membership,
     ) -> None:
-        super().__init__(World(seed, conditions=LAN), settings or MembershipSettings())
+        super().__init__(World(seed, conditions=LAN), settings or MembershipSettings(), machine_class=machine)
         self.sent: list[tuple[str, str, MembershipMessage]] = []
         self.names = list(layout)
-        self.place(layout, released, revision)
+        self.place(layout)
         for name in self.names:
             self.start(name, [self.world.hosts[self.names[0]].address] if self.world.hosts else [])
             self.world.run_for(0.2)
@@ -197,13 +197,6 @@ def test_node_suspects_one_that_it_uses_and_can_no_longer_hear() -> None:
     mesh.world.network.apply(Rule((worker,), (caller.node_id,), cut=True))
     mesh.world.run_for(1.1)
     assert caller.machine.suspects() == [worker]
-
-
-def test_earlier_versions_get_all_the_heartbeats_that_they_expect() -> None:
-    mesh = Machines(nodes(3, 3) | nodes(2, 1, NodeKind.EARLIER) | nodes(1, 2, NodeKind.CLIENT))
-    mesh.world.run_for(10.0)
-    assert mesh.reported(MemberEventKind.SUSPECTED) == set()
-    assert not [message for _, _, message in mesh.sent[-500:] if not isinstance(message, Heartbeat)]
 
 
 def test_clients_send_nothing_to_each_other_while_they_join_leave_and_die() -> None:

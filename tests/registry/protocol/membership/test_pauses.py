@@ -19,10 +19,9 @@ WIDE = MembershipSettings(near_size=4)
 SIZE = 24
 
 
-def wide_mesh(released: int = 0) -> Machines:
-    """Machines with one node each, of which the first few run version 0.6."""
-    layout = nodes(SIZE, 1)
-    mesh = Machines(layout, released=list(layout)[:released], settings=WIDE)
+def wide_mesh() -> Machines:
+    """Machines with one node each."""
+    mesh = Machines(nodes(SIZE, 1), settings=WIDE)
     mesh.world.run_for(5.0)
     mesh.sent.clear()
     return mesh
@@ -41,18 +40,8 @@ def test_idle_node_sends_two_heartbeats_per_second_and_nothing_else() -> None:
     assert {(sender, to) for sender, to, _ in mesh.sent} == pairs
 
 
-def test_released_nodes_get_every_heartbeat() -> None:
-    mesh = wide_mesh(released=8)
-    mesh.world.run_for(10.0)
-    counts = Counter((sender, to) for sender, to, _ in mesh.sent)
-    assert min(counts[observer, name] for name in mesh.names[:8] for observer in observers_of(mesh, name)) >= 10
-    assert not any(isinstance(beat, Heartbeat) and beat.pause for _, to, beat in mesh.sent if to in mesh.names[:8])
-    assert mesh.reported(MemberEventKind.SUSPECTED) == set()
-
-
-@pytest.mark.parametrize("released", [0, 8])
-def test_dead_machine_is_known_to_all_within_3_5_s(released: int) -> None:
-    mesh = wide_mesh(released)
+def test_dead_machine_is_known_to_all_within_3_5_s() -> None:
+    mesh = wide_mesh()
     mesh.power_off(mesh.names[10:11])
     assert mesh.time_until_all_report(MemberEventKind.DIED, mesh.names[10:11]) < 3.5
 

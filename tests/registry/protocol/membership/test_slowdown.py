@@ -12,7 +12,7 @@ from tests.registry.protocol.membership.test_records import SEALS, alive
 from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import SendToAll
-from zmesh.registry.protocol.view import NodeKind, ViewStore
+from zmesh.registry.protocol.view import ViewStore
 from zmesh.testing.environment.control_plane import SimulatedSigner
 
 SETTINGS = MembershipSettings(HeartbeatTimings(0.25, 1000.0, 2000.0), HeartbeatTimings(1.0, 1000.0, 2000.0))
@@ -25,8 +25,6 @@ def test_heartbeats_keep_their_real_rate_while_the_clock_changes_speed(peer_mach
         for each, machine in ((alive("a", b""), "here"), (alive("b", b""), peer_machine))
     )
     node = Membership(own, SETTINGS, SimulatedSigner(SEALS, "a"), random.Random(1))
-    node.state.own_kind = NodeKind.SERVER
-    node.state.kind_of = lambda _: NodeKind.SERVER
     node.handle_timeout(0.0)
     node.start_in(ViewStore(SETTINGS.near_size).changed(None, [node.own, peer], []))
     now = real_now = 0.0

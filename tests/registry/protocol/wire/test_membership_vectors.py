@@ -64,12 +64,6 @@ def test_pause_of_more_than_three_heartbeats_is_refused() -> None:
         decode_membership(b"\x02" + msgpack.packb([*fields[:-1], 4]))
 
 
-@pytest.mark.parametrize("length", [5, 7])
-def test_shorter_heartbeat_of_an_earlier_version_is_read(length: int) -> None:
-    fields = msgpack.unpackb(FRAMES["heartbeat"][1:])
-    assert decode_membership(b"\x02" + msgpack.packb(fields[:length])) == decode_membership(FRAMES["heartbeat"])
-
-
 @pytest.mark.parametrize("loads", [[[1, 2]] * (MAX_LOADS + 1), [[1, MAX_LOAD + 1]], [[1]], [[-1, 1]], [[1, -1]]])
 def test_loads_that_cannot_be_are_refused(loads: list[list[int]]) -> None:
     fields = msgpack.unpackb(FRAMES["heartbeat"][1:])
