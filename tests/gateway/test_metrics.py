@@ -19,6 +19,8 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of
 from zmesh.base.model import now_ms
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
+from zmesh.security.crypto.keys import NodeKeys
+from zmesh.security.keystore import Keystore
 
 
 def samples(text: bytes) -> dict[str, float]:
@@ -117,7 +119,7 @@ async def test_all_statistics_are_metrics(tmp_path: Path) -> None:
 async def test_refusals_the_audit_log_and_certificates_are_metrics(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("ZMESH_TRANSPORT", "tls")
     async with gateway(tmp_path) as (network, client):
-        keystore, keys = zmesh.security.Keystore(tmp_path, "default"), zmesh.security.NodeKeys.generate()
+        keystore, keys = Keystore(tmp_path, "default"), NodeKeys.generate()
         keystore.authority().issue("attic", keys.curve_public, keys.signing_public, now_ms() - 350 * 86_400_000)
         before = collected(network)
         assert [before[f"zmesh_refusals_total {cause}"] for cause in ("token", "policy", "connection")] == [0, 0, 0]

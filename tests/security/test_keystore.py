@@ -94,7 +94,7 @@ def test_a_umask_that_forbids_everything_does_not_lock_us_out(unprivileged: Path
 
 def test_of_two_processes_founding_at_once_both_have_the_same_mesh(tmp_path: Path) -> None:
     code = (
-        "import sys, pathlib; from zmesh.security import Keystore\n"
+        "import sys, pathlib; from zmesh.security.keystore import Keystore\n"
         "k = Keystore(pathlib.Path(sys.argv[1]), 'lab'); print('ready', flush=True); sys.stdin.readline()\n"
         f"founded = k.ensure({NOW}); c = k.claim(None, client=False, now_ms={NOW})\n"
         "print(founded, c.identity.mesh_id, c.identity.node_id, flush=True); sys.stdin.readline()"
@@ -300,7 +300,7 @@ def test_a_killed_nodes_name_and_announcement_die_with_it(
     founder: Keystore, tmp_path: Path, claim: Callable[..., IdentityLock]
 ) -> None:
     code = (
-        "import sys, pathlib, signal; from zmesh.security import Keystore\n"
+        "import sys, pathlib, signal; from zmesh.security.keystore import Keystore\n"
         f"c = Keystore(pathlib.Path(sys.argv[1]), 'lab').claim('desk', client=False, now_ms={NOW})\n"
         "c.announce(['tcp://10.0.0.9:7650']); print('up', flush=True); signal.pause()"
     )

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError, NetworkError
+from zmesh.security.propagation import some_of
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -114,6 +115,8 @@ def record_command(
 def _write_entry(
     name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None
 ) -> None:
+    from zmesh.security.auditing.log import acting_user
+
     if name in NOT_AUDITED or arguments.get("is_list"):
         return
     keystore = _keystore(settings)
@@ -123,7 +126,7 @@ def _write_entry(
     entry = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
-        who=zmesh.security.acting_user(),
+        who=acting_user(),
         target=" ".join([name, *_logged_words(name, arguments)]),
         outcome="done" if has_taken_effect else "failed",
         # The detail does not repeat the outcome.
@@ -259,10 +262,7 @@ def _intact_log_lines(verdict: AuditVerdict, silent_machines: Sequence[str]) -> 
             "would not be detected"
         )
     elif silent_machines:
-        lines.append(
-            f"no answer from {zmesh.security.some_of(list(silent_machines))}, which may have countersigned "
-            "later entries"
-        )
+        lines.append(f"no answer from {some_of(list(silent_machines))}, which may have countersigned later entries")
     return lines
 
 

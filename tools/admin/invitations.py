@@ -19,6 +19,7 @@ import zmesh.security
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError, UsageError
+from zmesh.security.propagation import some_of
 from zmesh.tools.admin.machines import NO_NODE, can_reach_mesh, decide_alone, decide_on_disk
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -215,7 +216,7 @@ def _row(invitation: InvitationStatus) -> list[str]:
     state = _state_of(invitation)
     if invitation.is_ephemeral:
         state += ", ephemeral"
-    users = [zmesh.security.some_of(invitation.used_by)]
+    users = [some_of(invitation.used_by)]
     if invitation.has_unknown_users:
         users.append("forgotten machines" if invitation.is_ephemeral else "possibly others")
     used_by = ", ".join(filter(None, users)) or "-"
@@ -237,7 +238,7 @@ def _withdrawal_reports(outcome: Outcome) -> Iterator[Report]:
     (invitation,) = outcome.withdrawn
     lines = [f"withdrew the invitation {invitation.id} of {invitation.by or 'this machine'}"]
     if invitation.used_by:
-        users = zmesh.security.some_of(invitation.used_by)
+        users = some_of(invitation.used_by)
         lines.append(f"machines that joined with it remain members unless you revoke them: {users}")
     return decision_reports(
         Report("invitation_withdrawn", lines, msgspec.to_builtins(invitation)), outcome.reach, outcome.warnings

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import UsageError
+from zmesh.security.propagation import some_of
 from zmesh.tools.admin.policy import signed_again
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
@@ -52,10 +53,12 @@ MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "N
 
 @disk_command("init", "create a mesh on this machine ('zmesh-node' does this automatically)")
 def init(settings: ClientSettings) -> list[Report]:
+    from zmesh.security.keystore import Keystore
+
     config = settings.network_config()
     # ``config.mesh_name`` is no use here, because it would name an existing mesh.
     mesh = config.mesh or DEFAULT_MESH
-    keystore = zmesh.security.Keystore(config.home, mesh)
+    keystore = Keystore(config.home, mesh)
     keystore.found(now_ms())
     mesh_id = keystore.mesh_id()
     lines = [
@@ -142,6 +145,8 @@ _SYNC_NOTES = {
 
 
 def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator[Report]:
+    from zmesh.security.ca.inventory import warnings_about
+
     unreached = reach.unreached if reach else ()
     note_by_machine = {_machine_name(node.node_id): _SYNC_NOTES.get(node.cause, "") for node in unreached}
     notes = ["" if machine.is_revoked else note_by_machine.get(machine.name, "") for machine in listing.machines]
@@ -150,7 +155,7 @@ def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator
     yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
     for line, machine, note in zip(lines, listing.machines, notes, strict=True):
         yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": note})
-    yield from warning_reports(zmesh.security.warnings_about(listing.machines))
+    yield from warning_reports(warnings_about(listing.machines))
     yield from unreached_reports(listing.reach)
 
 
@@ -250,8 +255,7 @@ def _revocation_reports(node: str, outcome: Outcome) -> Iterator[Report]:
         advice = ""
         if others:
             advice = (
-                ". Check that you recognize the other machines that joined with that invitation: "
-                f"{zmesh.security.some_of(others)}"
+                f". Check that you recognize the other machines that joined with that invitation: {some_of(others)}"
             )
         lines.append(
             f"withdrew the invitation {invitation.id}, which the revoked machine {used} "
@@ -289,7 +293,9 @@ async def revoke(context: CommandContext, node: str) -> Reports:
 
 
 def _reinstatement_reports(outcome: Outcome) -> Iterator[Report]:
-    names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
+    from zmesh.security.ca.administration import key_label
+
+    names = [ruling.name or key_label(ruling) for ruling in outcome.rulings]
     report = Report(
         "reinstated", [f"{', '.join(names)} is reinstated, and can reconnect with its existing keys"], {"nodes": names}
     )
@@ -315,12 +321,14 @@ async def reinstate(context: CommandContext, node: str) -> Reports:
 
 @disk_command("revoked", "list the revoked machines")
 def revoked(settings: ClientSettings) -> list[Report]:
+    from zmesh.security.ca.administration import key_label, revocations
+
     config = settings.network_config()
-    found = zmesh.security.revocations(keystore_of(config).rulings())
+    found = revocations(keystore_of(config).rulings())
 
     def row(ruling: Ruling) -> list[str]:
         return [
-            ruling.name or zmesh.security.key_label(ruling),
+            ruling.name or key_label(ruling),
             clock_time(ruling.at_ms),
             f"on {ruling.by}" if ruling.by else "",
         ]

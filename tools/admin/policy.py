@@ -32,6 +32,7 @@ from zmesh.base.config import user_path
 from zmesh.base.model import show_count
 from zmesh.base.text_files import to_utf8
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
+from zmesh.security.propagation import some_of
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -66,12 +67,14 @@ CHANGES_PER_HISTORY_LINE = 2
 
 def read_file(file: Path) -> bytes:
     """Read a valid policy. Raises ``ConfigurationError``, with a line for each mistake."""
+    from zmesh.security.policy.parser import read_policy
+
     try:
         # Nodes accept only UTF-8, so the text is converted before it is signed.
         text = to_utf8(file.read_bytes())
     except OSError as error:
         raise ConfigurationError(f"cannot read {file}: {error.strerror}") from None
-    zmesh.security.read_policy(text, str(file))
+    read_policy(text, str(file))
     return text
 
 
@@ -84,7 +87,9 @@ def validate_file(settings: ClientSettings, file: Path | None, observed: bool = 
 @disk_command("policy check", "validate a policy file, and check the examples in it", FILE)
 def check(settings: ClientSettings, file: Path) -> list[Report]:
     """Validate a policy file. This works without a mesh."""
-    policy = zmesh.security.read_policy(read_file(file), str(file))
+    from zmesh.security.policy.parser import read_policy
+
+    policy = read_policy(read_file(file), str(file))
     grants = len(policy.grants)
     parties = len({grant.party for grant in policy.grants})
     line = f"{file} is valid, and its examples pass (parties: {parties}, grants: {grants}, examples: {policy.examples})"
@@ -317,7 +322,7 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
     await context.wait_for_sync()
     status = await context.network.policy_status()
     differing = [node.node_id for node in status.nodes if node.differs]
-    difference_note = f"the policy differs on {zmesh.security.some_of(differing)}: run 'zmesh doctor' for advice"
+    difference_note = f"the policy differs on {some_of(differing)}: run 'zmesh doctor' for advice"
     if not status.number or not status.text:
         lines = [f"this node has no access policy, but {difference_note}" if differing else ALL_ALLOWED]
         yield Report("policy_status", lines, _fields(status))
@@ -341,7 +346,7 @@ def _heading_lines(status: PolicyStatus, differing: list[str]) -> list[str]:
     if status.observed_text and not status.is_observed:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
     if waiting := [name for name in status.missing if name not in differing]:
-        about.append(f"# not enforced yet on {zmesh.security.some_of(waiting)}")
+        about.append(f"# not enforced yet on {some_of(waiting)}")
     return about
 
 
@@ -370,11 +375,13 @@ def signed_again(outcome: Outcome, machine: str) -> list[str]:
 
 async def _changes(old: bytes, new: bytes) -> list[str]:
     """Describe how the permissions of two policies differ, with a line for each change."""
+    from zmesh.security.policy.diff import compare_policies
+    from zmesh.security.policy.parser import read_policy
 
     def compare() -> list[str]:
-        old_policy = zmesh.security.read_policy(old, is_signed=True) if old else None
-        new_policy = zmesh.security.read_policy(new, is_signed=True) if new else None
-        return zmesh.security.compare_policies(old_policy, new_policy)
+        old_policy = read_policy(old, is_signed=True) if old else None
+        new_policy = read_policy(new, is_signed=True) if new else None
+        return compare_policies(old_policy, new_policy)
 
     return await asyncio.to_thread(compare)
 
@@ -503,6 +510,9 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
 
 def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path | None) -> list[Report] | None:
     """Answer from a file, or from the policy stored on this machine. None if only the mesh knows the named node."""
+    from zmesh.security.policy.parser import read_policy
+    from zmesh.security.policy.sentences import ask_policy, is_named, parse_sentence
+
     if file is not None:
         text = read_file(file)
     else:
@@ -510,11 +520,11 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
         text = keystore_of(config).policy()
         if not text:
             return [Report("", [ALL_ALLOWED])]
-    policy = zmesh.security.read_policy(text, str(file or DEFAULT_FILE), is_signed=file is None)
-    sentence = zmesh.security.parse_sentence(" ".join(words), policy)
-    if file is None and not zmesh.security.is_named(sentence.who, policy):
+    policy = read_policy(text, str(file or DEFAULT_FILE), is_signed=file is None)
+    sentence = parse_sentence(" ".join(words), policy)
+    if file is None and not is_named(sentence.who, policy):
         return None
-    return [answer_report(sentence, zmesh.security.ask_policy(policy, sentence))]
+    return [answer_report(sentence, ask_policy(policy, sentence))]
 
 
 @network_command(
@@ -532,10 +542,13 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
 )
 async def explain(context: CommandContext, words: Sequence[str], file: Path | None = None) -> Reports:
     """Explain a decision. ``file`` is only given at the prompt: in a shell, ``explain_on_disk`` handles it."""
+    from zmesh.security.policy.parser import read_policy
+    from zmesh.security.policy.sentences import ask_policy, parse_sentence
+
     if file is not None:
-        policy = await asyncio.to_thread(lambda: zmesh.security.read_policy(read_file(file), str(file)))
-        sentence = zmesh.security.parse_sentence(" ".join(words), policy)
-        yield answer_report(sentence, zmesh.security.ask_policy(policy, sentence))
+        policy = await asyncio.to_thread(lambda: read_policy(read_file(file), str(file)))
+        sentence = parse_sentence(" ".join(words), policy)
+        yield answer_report(sentence, ask_policy(policy, sentence))
         return
     await context.wait_for_sync()
     yield answer_report(*context.network.explain_policy(" ".join(words)))

@@ -17,7 +17,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import zmesh.security
 from zmesh.base.config import NetworkConfig, user_path
 from zmesh.base.model import now_ms
 from zmesh.base.text_files import normalize_newlines, to_utf8
@@ -342,9 +341,11 @@ def _fields(token: Token) -> dict[str, object]:
 
 
 def _tokens(config: NetworkConfig) -> Tokens:
+    from zmesh.security.tokens import Tokens
+
     if not keystore_of(config).exists():
         raise ConfigurationError(f"there is no mesh {config.mesh_name!r} on this machine: start 'zmesh-node' first")
-    return zmesh.security.Tokens(config.home / config.mesh_name)
+    return Tokens(config.home / config.mesh_name)
 
 
 # -- certificates for browsers -----------------------------------------------------------------------------------------

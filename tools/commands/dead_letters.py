@@ -293,12 +293,14 @@ def _with_journal(
 
     Damage found in the file is reported first. Raises ``UsageError``, ``JournalError``.
     """
+    from zmesh.messaging.durable.stopped_node import StoredDeadLetters
+
     keystore = keystore_of(settings.network_config())
     name = _stopped_node(keystore, node)
     path = keystore.journals().get(name)
     if path is None:
         return act(None)
-    with keystore.node_store.borrowed(name, recalls=True), zmesh.StoredDeadLetters(path) as stored:
+    with keystore.node_store.borrowed(name, recalls=True), StoredDeadLetters(path) as stored:
         reports = act(stored)
     # The list of losses is complete only after the journal is closed.
     return [*damage_reports(stored.losses, path), *reports]

@@ -24,6 +24,7 @@ from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages,
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
 from zmesh.frontend.summaries import summarize
+from zmesh.security.propagation import some_of
 from zmesh.serialization.json_syntax import describe_json_error
 from zmesh.tools.commands.durable_groups import DELETE, group_reports
 from zmesh.tools.framework.console import Report
@@ -344,7 +345,7 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
         if not options.durable:
             for receipt in receipts.values():
                 await receipt.delivered(context.timeout_s)
-    groups = zmesh.security.some_of([f"#{group}" for group in receipts])
+    groups = some_of([f"#{group}" for group in receipts])
     line = f"published {len(messages):,} messages to {groups}"
     return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
 
@@ -544,7 +545,7 @@ def _topic_row(topic: TopicSummary) -> list[str]:
     nodes = Counter(subscriber.node_id for subscriber in topic.subscribers)
     subscribers = [name if count == 1 else f"{name} ({count})" for name, count in nodes.items()]
     slow = [f"{subscriber.name} on {subscriber.node_id}" for subscriber in topic.subscribers if subscriber.is_slow]
-    names = (zmesh.security.some_of(column) if column else "-" for column in (publishers, subscribers, slow))
+    names = (some_of(column) if column else "-" for column in (publishers, subscribers, slow))
     return [topic.topic, f"{topic.messages_per_s:,.1f}", f"{topic.bytes_per_s / 1000:,.1f}", *names]
 
 
@@ -622,9 +623,11 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
 
     Raises ``UsageError``, ``JournalError``.
     """
+    from zmesh.messaging.explain import why_in_journal
+
     accounts = []
     for name, path in _journals_of_stopped_nodes(settings, node).items():
-        account = zmesh.why_in_journal(path, name, message_id)
+        account = why_in_journal(path, name, message_id)
         if account is not None:
             accounts.append(account)
     if not accounts:
@@ -706,5 +709,5 @@ def _unknown_message_line(found: Explanation) -> str:
     for account in found.accounts:
         if account.detail:
             nodes_by_reason.setdefault(account.detail, []).append(account.node_id)
-    reasons = [f"{zmesh.security.some_of(names)}: {reason}" for reason, names in nodes_by_reason.items()]
+    reasons = [f"{some_of(names)}: {reason}" for reason, names in nodes_by_reason.items()]
     return f"no node has a record of the message {found.message_id!r}: {'; '.join(reasons)}"

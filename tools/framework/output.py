@@ -26,6 +26,7 @@ from zmesh.base.model import (
 )
 from zmesh.base.system import DISCOVERY_ADVICE
 from zmesh.frontend.summaries import summarize
+from zmesh.security.propagation import some_of
 from zmesh.tools.framework.console import Incomplete, Report
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def first_rows(rows: Sequence[Sequence[str]]) -> list[str]:
 
 def counts_text(values: Iterable[str]) -> str:
     """How often each value occurs, the most frequent first, as in ``active (990), left (10)``."""
-    return zmesh.security.some_of([f"{value} ({count:,})" for value, count in Counter(values).most_common()])
+    return some_of([f"{value} ({count:,})" for value, count in Counter(values).most_common()])
 
 
 def clock_time(time_ms: int) -> str:
@@ -419,7 +420,7 @@ def decision_reports(
     ``says_where`` means that ``report`` already names those nodes. If some nodes have not confirmed the change,
     ``Incomplete`` is raised after the last report.
     """
-    where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached and not says_where else []
+    where = [f"confirmed by {some_of(reach.reached)}"] if reach.reached and not says_where else []
     fields = {**report.fields, **msgspec.to_builtins(reach), "warnings": list(warnings)}
     yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
     yield from warning_reports(warnings)

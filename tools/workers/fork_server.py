@@ -93,7 +93,7 @@ def _preload() -> None:
     for name in PRELOADED:
         importlib.import_module(name)
     # This call imports uvloop.
-    importlib.import_module("zmesh").event_loop_name()
+    importlib.import_module("zmesh.base.process.loop").loop_factory()
     # Without this, a garbage collection in a worker would copy the pages that all workers share.
     gc.freeze()
     gc.enable()

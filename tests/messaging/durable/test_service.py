@@ -16,7 +16,7 @@ import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.messaging.durable.batches import spans_of
 from zmesh.messaging.durable.intake import PendingBatch, PendingBatches
-from zmesh.messaging.durable.stopped_node import report_from_journal
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters, report_from_journal
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord
 from zmesh.messaging.protocol.durable.sender import SPAN_BYTES
 
@@ -179,7 +179,7 @@ async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_b
         sent = await asyncio.gather(*(seven.send(to, b"x", durable=True) for to in (7, 7, 7, 7, 8, 9, 9, 10)))
         await until(lambda: a.statistics().lost_dead_letter == 4, "those to itself have failed")
     path = tmp_path / "default" / "nodes" / "a" / "messages.sqlite"
-    with zmesh.StoredDeadLetters(path) as journal:
+    with StoredDeadLetters(path) as journal:
         first, second, third, fourth = journal.all()
         with pytest.raises(zmesh.UnknownAgent):
             journal.replay([first.letter], to=True)
@@ -189,5 +189,5 @@ async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_b
         assert (journal.purge_waiting(9), journal.waiting()) == (3, {8: 1, 10: 1})
     reports = [report_from_journal(path, receipt.message_id) for receipt in sent[:5]]
     assert [report and report.state.value for report in reports] == ["delivered", None, None, "failed", "queued"]
-    with zmesh.StoredDeadLetters(path) as journal:
+    with StoredDeadLetters(path) as journal:
         assert (journal.purge(), journal.purge_waiting(), journal.all(), journal.waiting()) == (1, 2, [], {})

@@ -13,6 +13,7 @@ from tests.support.stateful import Steps
 from tests.tools.programs import PATIENCE_S, config_of, run_here, start_node
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.security.keystore import MACHINE_NAME_FILE, Keystore
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE, Shards
 
@@ -115,7 +116,7 @@ class MachineModel:
         self.command("restore", file, *(["--key", self.key] if self.key.exists() else []))
         self.contents = copy.deepcopy(contents)
         keystore = Keystore(self.home, "default")
-        with zmesh.StoredDeadLetters(keystore.journals()[self.name]) as messages:
+        with StoredDeadLetters(keystore.journals()[self.name]) as messages:
             assert sum(messages.waiting().values()) == contents.writes
         # In a larger mesh, the new id keeps the node from reusing sequence numbers, and the marks keep its stale shards
         # out of quorums. A single machine shows them only in its file.

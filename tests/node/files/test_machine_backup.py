@@ -21,11 +21,13 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of, unti
 from tests.tools.programs import run_here
 from zmesh.base.model import now_ms
 from zmesh.errors import InvitationError, JournalError, KeystoreError, UsageError
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.node.control.handshake.enrolment import enrol
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.files.restore import restore_machine
 from zmesh.security.backup_file import BackupEntry, BackupHeader, BackupReader, BackupWriter
+from zmesh.security.crypto.keys import NodeKeys
 from zmesh.security.keystore import Keystore
 from zmesh.security.tokens import Tokens
 
@@ -156,7 +158,7 @@ def test_the_backup_of_an_encrypted_machine_needs_its_key_and_shows_no_secret(tm
             restore_machine(file, tmp_path / "new", None, given)
     assert not (tmp_path / "new").exists()
     restore_machine(file, tmp_path / "new", None, key)
-    with zmesh.StoredDeadLetters(tmp_path / "new/default/nodes/desk/messages.sqlite") as stored:
+    with StoredDeadLetters(tmp_path / "new/default/nodes/desk/messages.sqlite") as stored:
         assert sum(stored.waiting().values()) == 1
     monkeypatch.setenv("ZMESH_STORAGE_KEY_FILE", str(key))
     restore_machine(file, tmp_path / "apart", None, None)
@@ -237,7 +239,7 @@ async def test_a_running_machine_comes_back_from_nothing_under_another_host_name
         assert (await anext(aiter(await desk.register_agent(9)))).payload == b"job"
         invitation = replace(zmesh.security.parse_join_string(join), addresses=desk.info().addresses)
         with pytest.raises(InvitationError):
-            await asyncio.to_thread(enrol, invitation, "thief", zmesh.security.NodeKeys.generate(), PATIENCE_S)
+            await asyncio.to_thread(enrol, invitation, "thief", NodeKeys.generate(), PATIENCE_S)
         assert (await desk.check_audit_log()).problem is None
 
 

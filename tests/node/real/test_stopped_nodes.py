@@ -19,8 +19,8 @@ from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
 from zmesh.node.revival.real_machine import KeystoreMachine
 from zmesh.node.revival.siblings import MAX_NAMED_JOURNALS
-from zmesh.security import Keystore
 from zmesh.security.crypto.keys import write_private
+from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import NameUse
 from zmesh.tools.node_lifecycle import recover_machine_state
 

@@ -17,6 +17,7 @@ import zmesh
 from tests.security.makers import NOW, YEAR_MS, founded, small_disk
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security import AuditEntry, AuditEvent, AuditQuery, AuditVerdict
 from zmesh.security.auditing.log import MAX_PENDING, MAX_TEXT, AuditFiles, AuditLog, LogEnd
@@ -445,7 +446,7 @@ def test_what_a_program_does_to_the_files_of_a_stopped_node_is_written(founder: 
     copy = tmp_path / "copy"
     zmesh.back_up_state(node / "state.sqlite", copy)
     zmesh.restore_state(copy, node / "state.sqlite")
-    with zmesh.StoredDeadLetters(node / "messages.sqlite") as letters:
+    with StoredDeadLetters(node / "messages.sqlite") as letters:
         letters.purge()  # there are none, so this is no act
     found = [(each.event, each.node, each.target) for each in founder.audit().entries() if each.node == "desk"]
     assert found == [(AuditEvent.BACKUP_MADE, "desk", str(copy)), (AuditEvent.BACKUP_RESTORED, "desk", str(copy))]

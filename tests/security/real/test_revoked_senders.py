@@ -9,6 +9,7 @@ import zmesh
 from tests.security.real.test_revoked import certificate_at, machines, sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of, until
 from zmesh.base.model import now_ms
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.security.keystore import Keystore
 
 DOOR = 20
@@ -50,7 +51,7 @@ async def test_replacement_for_a_lost_disk_is_served_and_the_old_messages_can_be
         assert await handled_by(desk, 1) == [("lamp", b"new")]
         assert ["lamp was revoked" in letter.error for letter in await desk.dead_letters()] == [True, True]
         await mesh.stop("desk")
-        with zmesh.StoredDeadLetters(tmp_path / "desk/default/nodes/desk/messages.sqlite") as stored:
+        with StoredDeadLetters(tmp_path / "desk/default/nodes/desk/messages.sqlite") as stored:
             assert stored.replay([letter.letter for letter in stored.all()]) == 2
         assert await handled_by(await mesh.start("desk"), 2) == [("lamp", b"old 1"), ("lamp", b"old 2")]
 

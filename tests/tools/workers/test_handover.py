@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.tools.programs import PATIENCE_S, config_of, run_via_node, soon, start_node
 from tests.tools.workers.applications import call, events, notes, supervisor, write_app
+from zmesh.security.keystore import Keystore
 
 SUBSCRIBERS = """
 def handle(kind, number):
@@ -126,7 +127,7 @@ def test_worker_that_exceeds_its_memory_limit_hands_its_events_over(tmp_path: Pa
 
 def revived_nodes(home: Path) -> list[str]:
     config = config_of(home)
-    return list(zmesh.security.Keystore(config.home, config.mesh_name).node_store.borrowers())
+    return list(Keystore(config.home, config.mesh_name).node_store.borrowers())
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ from zmesh.security.auditing.log import AuditEvent, record_file_change
 class StoredDeadLetters:
     """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
 
-        with zmesh.StoredDeadLetters(Path("~/.zmesh/default/nodes/desk/messages.sqlite").expanduser()) as letters:
+        with StoredDeadLetters(Path("~/.zmesh/default/nodes/desk/messages.sqlite").expanduser()) as letters:
             letters.replay([letter.letter for letter in letters.all() if "timeout" in letter.error])
 
     Blocks on the disk. Raises ``JournalError`` if there is no such file, and while the node runs, which locks its

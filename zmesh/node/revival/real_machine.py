@@ -20,10 +20,10 @@ from zmesh.errors import KeystoreError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
-from zmesh.security import IdentityLock, Keystore, StateFiles
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.keys import remove, write_private
-from zmesh.security.node_identities import INCARNATION, JOURNAL, NameUse
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import INCARNATION, JOURNAL, IdentityLock, NameUse, StateFiles
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.storage import Holders
 

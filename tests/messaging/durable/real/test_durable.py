@@ -22,6 +22,7 @@ import zmesh
 from tests.support import PROGRAMS
 from tests.support.programs.durable_child import KILL_AT
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.registry.registry import Registry
 from zmesh.testing import inspect_node
@@ -235,7 +236,7 @@ async def test_a_dead_letter_can_be_given_to_another_agent(home: Path) -> None:
             await b.replay_dead_letters([third.letter], to=zmesh.Capability("divide"))
         assert len(await b.dead_letters()) == 1, "it is kept"
     journal = home / "default" / "nodes" / "b" / "messages.sqlite"
-    with zmesh.StoredDeadLetters(journal) as letters:
+    with StoredDeadLetters(journal) as letters:
         assert letters.replay([third.letter], to=11) == 1
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()

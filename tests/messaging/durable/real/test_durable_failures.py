@@ -19,6 +19,7 @@ from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.durable.spans import InboxUpdates
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import MESSAGES_FILE, InboxTable
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.testing import inspect_node
@@ -91,7 +92,7 @@ async def test_without_once_it_has_it_again_and_a_message_that_always_kills_is_a
             await asyncio.to_thread(process.leave)  # the sender is notified before the dead letter is on the disk
         finally:
             await asyncio.to_thread(process.kill)
-        with zmesh.StoredDeadLetters(journal_of(home, "blunder")) as letters:
+        with StoredDeadLetters(journal_of(home, "blunder")) as letters:
             assert [letter.message.message_id for letter in letters.all()] == [receipt.message_id]
     assert noted(database) == [1, 1, 1]
 

@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, read, until
 from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import MessageFile
 
 
@@ -51,5 +52,5 @@ async def test_leaving_unlocks_a_journal_whose_opening_was_cancelled(tmp_path, m
     opening = SlowOpening(monkeypatch)
     async with zmesh.AgentNetwork(config(tmp_path, "a")) as network:
         await opening.cancel_first_send(await network.register_agent(1))
-    with zmesh.StoredDeadLetters(opening.journals[0].path) as stored:
+    with StoredDeadLetters(opening.journals[0].path) as stored:
         assert stored.waiting() == {}
