@@ -53,10 +53,9 @@ from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
 MAX_POLICY_BYTES: Final = 256 * 1024
 # At most this many problems are reported at once.
 MAX_PROBLEMS: Final = 20
-# A stored policy may have this prefix on each line of a ``may.watch`` rule. It is signed, so it cannot be converted.
-RULE_PREFIX: Final = b"#[zmesh 0.7+] "
-# This matches the prefix, also if it is repeated, at the start of a line.
-_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(RULE_PREFIX))
+# In a stored policy, each line of a ``may.watch`` rule may begin with this prefix, even repeatedly. The policy is
+# signed, so it cannot be converted.
+_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:#\[zmesh 0\.7\+\] )+")
 
 
 @exported_from("zmesh.security")
@@ -117,8 +116,8 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
 
 def strip_rule_prefixes(data: bytes) -> bytes:
-    """Return the text of a policy without the ``RULE_PREFIX`` of any line."""
-    return _RULE_PREFIXES.sub(b"", data) if RULE_PREFIX in data else data
+    """Return the text of a policy without the prefixes that a stored rule may have."""
+    return _RULE_PREFIXES.sub(b"", data)
 
 
 def _decode(data: bytes, file: str) -> str:

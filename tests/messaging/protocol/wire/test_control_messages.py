@@ -28,10 +28,7 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     control = decode_control(data)
     assert type(control).__struct_config__.tag == meaning[0]
-    if name == "doing, of a node that tells no problems":  # only earlier versions write it
-        assert control.problems is None
-    else:
-        assert encode_control(control) == data
+    assert encode_control(control) == data
 
 
 def test_further_elements_are_ignored() -> None:
