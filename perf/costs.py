@@ -54,6 +54,7 @@ from harness.runner import at_least, run_script, script_parser
 import zmesh
 from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.base.model import now_ms
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.client.async_channels import AttachedChannel
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.topics.publishing import MAX_BATCH_BYTES, BaseBurst, Burst, Bursts, ClientPublisher
@@ -62,7 +63,7 @@ from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.zeromq.session import MajordomoSession
-from zmesh.node.clients.messages import VERSION, ClientHello, Request, frame
+from zmesh.node.clients.messages import ClientHello, Request, frame
 from zmesh.node.clients.server import ClientConnection, ClientServer
 from zmesh.security import Tokens
 from zmesh.testing import Conditions, Delay, Place, Simulation, direct
@@ -317,7 +318,7 @@ class CountedMesh:
 
     async def _run_client(self, place: Place, pipe: SimulatedPipe, own_socket: socket.socket) -> None:
         await asyncio.sleep(START_S)
-        hello = ClientHello(VERSION, 30.0, MAX_BATCH_BYTES)
+        hello = ClientHello(PROTOCOL_VERSION, 30.0, MAX_BATCH_BYTES)
         channel = AttachedChannel(Connection(own_socket, hello))
         pipe.write(frame(hello))
         topic: Topic[Reading] = Topic(cast("Any", SimulatedClient(channel)), "readings", Reading)

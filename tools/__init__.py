@@ -19,6 +19,7 @@ it execute the command itself.
 - ``node_log.py``: the log of ``zmesh-node``.
 - ``node_events.py``: writes messages and changes of the mesh to that log.
 - ``store_process.py``: the process that runs the Raft replica beside ``--agent``.
+- ``installed_version.py``: notices that zmesh was upgraded under a running node, which then starts no children.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.
 - ``command_server.py``: the node's side of the command socket.
 - ``framework/``: what all commands share: declaration, arguments, output, exit codes, the terminal.

@@ -39,7 +39,7 @@ import zmesh.tools.commands.monitoring
 import zmesh.tools.commands.state
 import zmesh.tools.commands.state_files
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
-from zmesh.errors import Refused, RequestTimeout, UnknownAgent, UsageError
+from zmesh.errors import ConfigurationError, Refused, RequestTimeout, UnknownAgent
 from zmesh.tools.admin.audit import audited
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import (
@@ -57,7 +57,6 @@ from zmesh.tools.framework.options import (
     GROUPS,
     ClientSettings,
     Command,
-    NodeIsRunning,
     Parser,
     Reports,
     add_flags,
@@ -72,6 +71,8 @@ if TYPE_CHECKING:
 
 _PURPOSE = "Create a mesh of agents, inspect it, and talk to its agents.\n'zmesh COMMAND --help' describes a command."
 _HELP_COLUMN = 16
+# These commands work while a node of another version runs on this machine, because an upgrade may need them.
+_WORK_BESIDE_OTHER_VERSIONS = ("backup", "completion", "doctor", "restore")
 _EPILOG = (
     "Each setting can be given by its flag, by an environment variable, or by a key in the TOML file of --config. The "
     "last\ntwo are shown in brackets. A flag overrides the variable, and the variable overrides the file.\n\nexit "
@@ -81,36 +82,24 @@ _EPILOG = (
 )
 
 
-def main(argv: Sequence[str] | None = None, *, node_error: str = "") -> int:
+def main(argv: Sequence[str] | None = None, *, mismatch: str = "") -> int:
     """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code.
 
-    ``node_error`` is the error of a running node that has not understood the command.
+    ``mismatch`` describes this machine's running node if that runs another version of zmesh.
     """
-    return run_program("zmesh", lambda: _main(argv, node_error))
+    return run_program("zmesh", lambda: _main(argv, mismatch))
 
 
-def _main(argv: Sequence[str] | None, node_error: str) -> int:
+def _main(argv: Sequence[str] | None, mismatch: str) -> int:
     parsed = shell_parser().parse_args(argv)
     command: Command = parsed.chosen
+    if mismatch and command.name not in _WORK_BESIDE_OTHER_VERSIONS:
+        raise ConfigurationError(mismatch)
     settings = load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parsed)
     arguments = command.values(parsed, as_json=settings.json)
     console = Console(sys.stdout, as_json=settings.json, lost=output_lost)
     with audited(command.name, settings, arguments):
-        if node_error and (command.needs_node or arguments.get("durable")):
-            raise _outdated(node_error)
-        try:
-            return _run(command, settings, console, arguments)
-        except NodeIsRunning:
-            if node_error and command.in_node is not None:
-                raise _outdated(node_error) from None
-            raise
-
-
-def _outdated(node_error: str) -> UsageError:
-    return UsageError(
-        "this command needs the node on this machine, but that node runs a different version of zmesh: restart the "
-        f"node. Its error was: {node_error}"
-    )
+        return _run(command, settings, console, arguments)
 
 
 def _run(command: Command, settings: ClientSettings, console: Console, arguments: dict[str, Any]) -> int:

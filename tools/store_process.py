@@ -38,9 +38,11 @@ from zmesh.base.incidents import Incident
 from zmesh.base.model import STORE_NODE
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.threads import in_thread
+from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.options import join_beside_local_nodes, keystore_of
 from zmesh.tools.framework.terminal import cancel_and_wait
+from zmesh.tools.installed_version import describe_installed_mismatch
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
@@ -48,7 +50,10 @@ if TYPE_CHECKING:
 _log = logging.getLogger("zmesh.node")
 
 # The child process runs this code. Its arguments are the parent's ``sys.path``, so that both import the same zmesh.
-PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
+PROGRAM: Final = (
+    "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; "
+    f"sys.exit(main({PROTOCOL_VERSION}))"
+)
 # This program detaches the store node. It forks, and the original process exits. The orphan that remains starts the
 # command in its arguments, prints that command's process id, and later prints its exit code. Both processes ignore the
 # signals that are sent to the whole process group, because the parent node decides when they stop.
@@ -113,6 +118,10 @@ class StoreProcess:
             await self._wait_until_needed()
             # The wait also ends when this node leaves the mesh.
             if self._is_needed():
+                mismatch = describe_installed_mismatch(f"a new process for {self._name}", self._network.node_id)
+                if mismatch:
+                    _log.warning("this process keeps running the Raft replica, because %s", mismatch)
+                    return
                 await self._run_child_and_back_off()
 
     async def _run_child_and_back_off(self) -> None:
@@ -245,8 +254,12 @@ def _launch(channel: socket.socket) -> subprocess.Popen[bytes]:
 # -- the child ---------------------------------------------------------------------------------------------------------
 
 
-def main() -> int:
-    """Run the store node in the child process, and return its exit code."""
+def main(parent_version: int = 0) -> int:
+    """Run the store node in the child process, and return its exit code. The parent passes its protocol version."""
+    if parent_version != PROTOCOL_VERSION:
+        mismatch = describe_mismatch("the zmesh-node on this machine", parent_version, "its new store process")
+        sys.stderr.write(f"{mismatch}\n")
+        return 1
     logging.getLogger().addHandler(logging.NullHandler())
     try:
         # Read without buffering, because a buffer might also consume the ``STOP`` that follows the settings.

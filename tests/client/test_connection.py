@@ -9,12 +9,12 @@ from math import inf
 import pytest
 
 import zmesh
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.client.attachment import Attachment, PendingRequest
 from zmesh.client.connection import Connection, MustResend, OpenCall, TimeLimits
 from zmesh.node.clients.messages import (
     ClientCredit,
     ClientHello,
-    Failure,
     NodeReply,
     Op,
     Options,
@@ -31,7 +31,7 @@ MIB = 1024 * 1024
 @pytest.fixture
 def connection() -> Iterator[Connection]:
     with socket.socket(socket.AF_UNIX) as unconnected:
-        yield Connection(unconnected, ClientHello(3, 30.0, 100))
+        yield Connection(unconnected, ClientHello(PROTOCOL_VERSION, 30.0, 100))
 
 
 def begin(connection: Connection, request: Request, *items: bytes) -> OpenCall:
@@ -113,12 +113,6 @@ def test_a_request_that_keeps_ending_its_nodes_is_given_up():
     with pytest.raises(zmesh.PeerLost, match=r"share: .* on every attempt"):  # noqa: PT012  # a stall resets the count
         for _ in range(100):
             pending.begin_attempt(is_attached=True)
-
-
-def test_a_released_node_reports_its_lack_of_a_journal_only_in_words():
-    text = "durable events are stored on a node's disk, which a client lacks: start zmesh-node on this machine"
-    assert Failure(["JournalError"], [text], {}).to_error().case == "no_journal"
-    assert Failure(["JournalError"], ["the disk is full"], {}).to_error().case == ""
 
 
 def test_a_reader_gives_credit_for_half_of_the_window_in_items_or_bytes(connection):

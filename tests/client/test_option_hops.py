@@ -89,10 +89,3 @@ def test_wait_for_ready_survives(api, node):
     node.serve(probe, stream_probe)
     for way in ways:
         way(wait_for_ready=True)
-
-
-def test_wait_for_ready_is_refused_if_the_node_would_ignore_it(monkeypatch, api, node):
-    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
-    for way in api.remote(probe, wait_for_ready=True), lambda: api.send(9, wait_for_ready=True):
-        with pytest.raises(zmesh.ConfigurationError, match="runs an older zmesh"):
-            way()

@@ -20,10 +20,11 @@ from tests.client.test_attached import stalled
 from tests.client.test_client import count, share
 from tests.support.real_meshes import PATIENCE_S, config, run
 from zmesh.base.system import PeerProcess, raise_file_limit, socket_path
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.node.clients import messages, server
 from zmesh.node.clients.messages import ClientHello, FrameReader, NodeReply, Op, ReplyKind, Request, frame
 
-HELLO = frame(ClientHello(3, 30.0, 1024))
+HELLO = frame(ClientHello(PROTOCOL_VERSION, 30.0, 1024))
 POLICY = b'[everyone]\nmay.ask = ["share"]\nmay.offer = ["share", "count"]\nmay.administer = true\n'
 MIB = 1024 * 1024
 
@@ -64,8 +65,6 @@ def call(request_id: int, function: str = "share", op: Op = Op.CALL, **arguments
 BAD_INPUT = {
     "text": b"GET / HTTP/1.1\r\n\r\n",
     "no hello": call(1, whole=2),
-    "another version": frame(ClientHello(messages.VERSION + 1, 30.0, 1024)),
-    "an unreleased version": frame(ClientHello(2, 30.0, 1024)),
     "two hellos": HELLO + HELLO,
     "empty frame": HELLO + bytes(4),
     "huge frame": HELLO + b"\xff\xff\xff\xff",
@@ -82,6 +81,34 @@ def test_bad_input_closes_only_its_own_connection(worker):
             with dial(worker, data) as connection:
                 assert {reply.kind for reply in replies(connection)} <= {ReplyKind.WELCOME, ReplyKind.REFUSED}, what
             assert next(stream) == number
+
+
+@pytest.mark.parametrize(
+    ("version", "text"),
+    [
+        (
+            3,
+            "this client runs zmesh 0.11 or earlier, but the node 'worker' on this machine runs 0.12.*Stop this client",
+        ),
+        (99, "this client runs zmesh 0.99, .*Stop the node 'worker'"),
+    ],
+)
+def test_each_request_of_a_client_of_another_version_fails_with_both_versions(worker, version, text):
+    unknown_operation = frame({"type": "request", "op": "teleport", "id": 2})
+    with dial(worker, frame(ClientHello(version, 30.0, 1024)) + call(1, whole=2) + unknown_operation) as connection:
+        welcome, *failures = itertools.islice(replies(connection), 3)
+    assert (welcome.kind, welcome.id) == (ReplyKind.WELCOME, PROTOCOL_VERSION)
+    assert [(failure.kind, failure.id) for failure in failures] == [(ReplyKind.FAILURE, 1), (ReplyKind.FAILURE, 2)]
+    with pytest.raises(zmesh.ConfigurationError, match=text):
+        raise messages.decode(failures[0].data, type=messages.Failure).to_error()
+
+
+def test_a_client_refuses_a_node_of_a_later_version_and_starts_no_node_of_its_own(worker, monkeypatch):
+    monkeypatch.setattr(server, "PROTOCOL_VERSION", 99)
+    text = "the node 'worker' on this machine runs zmesh 0.99, but this client runs 0.12.*Stop this client"
+    with zmesh.connect(config(worker.home, None)) as mesh, pytest.raises(zmesh.ConfigurationError, match=text):
+        mesh.remote(share)(2)
+    assert worker.members() == ["worker"]
 
 
 def test_the_socket_is_for_the_nodes_user_alone(worker, monkeypatch):

@@ -231,14 +231,6 @@ def test_checked_write_is_refused_below_strong(api):
     assert api.state.get("plan") is None
 
 
-def test_checked_write_is_not_sent_to_a_node_that_would_ignore_the_check(node, monkeypatch):
-    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
-    with zmesh.connect(config_of(node.network.config.home)) as mesh:
-        mesh.state.sync(new_state("plan"))
-        with pytest.raises(zmesh.ConfigurationError, match="older zmesh"):
-            mesh.state.sync(new_state("plan"), check_version=True)
-
-
 def test_lost_update_is_logged_once_per_key(api, caplog):
     def read(key):
         return api.state.get(key, consistency=ConsistencyLevel.STRONG)

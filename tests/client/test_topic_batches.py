@@ -112,9 +112,7 @@ def test_topic_that_does_not_wait_shares_no_burst_with_one_that_does(api, reader
 
 
 @attached
-@pytest.mark.parametrize("version", [6, 7])
-def test_refused_topic_raises_its_own_error_and_loses_no_other_event(api, node, gate, monkeypatch, caplog, version):
-    monkeypatch.setattr("zmesh.node.clients.server.VERSION", version)
+def test_refused_topic_raises_its_own_error_and_loses_no_other_event(api, node, gate, caplog):
     allowed, *refused = (api.topic(name, int, batch=True) for name in ("open", "a", "b", "c"))
     with zmesh.connect(config(node.home, None)) as mesh:
         mesh.topic("a").publish(0)  # The node now has a fast path for this topic.
@@ -134,7 +132,7 @@ def test_refused_topic_raises_its_own_error_and_loses_no_other_event(api, node, 
         refused[1].flush()
     with pytest.raises(zmesh.Refused, match="publish to c:"):
         api.close()
-    assert (Op.TOPIC_PUBLISH_MANY in gate.ops) == (version == 7)
+    assert Op.TOPIC_PUBLISH_MANY in gate.ops
 
 
 @blocking

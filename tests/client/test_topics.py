@@ -214,18 +214,6 @@ def test_topic_that_does_not_wait_wins_over_a_subscriber_that_blocks(api):
         assert [value[0] for value in values(events, 8)] == list(range(8))
 
 
-@attached
-def test_older_node_refuses_the_options_that_it_would_ignore(api, monkeypatch):
-    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
-    remedy = "frames: .* restart the node with the new version"
-    with pytest.raises(zmesh.ConfigurationError, match=remedy):
-        api.topic("frames", wait=False).publish(1)
-    blocking = {"overflow": zmesh.Overflow.BLOCK}
-    with pytest.raises(zmesh.ConfigurationError, match=remedy), api.topic("frames").subscribe(**blocking):
-        pass
-    api.topic("frames").publish(1)
-
-
 def test_waiting_events_of_a_closed_queue_member_go_to_another(api):
     topic = api.topic("orders", int)
     with topic.subscribe(queue="packers") as staying:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import re
@@ -32,7 +33,9 @@ from tests.tools.programs import (
     start_node,
 )
 from zmesh.base.system import socket_path
+from zmesh.base.version import PROTOCOL_VERSION
 
+GREETING = msgpack.packb(["zmesh", PROTOCOL_VERSION])
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
 
 
@@ -184,46 +187,54 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
 
 
 @contextlib.contextmanager
-def earlier_node(home: Path) -> Iterator[None]:
-    """The socket of a node that has run since before an upgrade, and does not know the one command that it gets."""
-    socket_file = home / "default" / "nodes" / "before-the-upgrade" / "door"
+def later_node(home: Path) -> Iterator[None]:
+    """The socket of a node of zmesh 0.99, which is asked first, and must get no command."""
+    socket_file = home / "default" / "nodes" / "ahead+2" / "door"
     socket_file.parent.mkdir()
 
-    def object_once() -> None:
+    def greet_once() -> bytes:
         with listener.accept()[0] as connection:
-            connection.sendall(msgpack.packb(["zmesh", 1]))
-            connection.recv(65536)
-            connection.sendall(msgpack.packb(["end", 2, "unknown argument '--new'"]))
+            connection.sendall(msgpack.packb(["zmesh", 99]))
+            return connection.recv(65536)
 
     with socket_path(socket_file) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
         listener.bind(name)
         listener.listen()
         listener.settimeout(PATIENCE_S)
-        objected = threads.submit(object_once)
+        received = threads.submit(greet_once)
         yield
-        objected.result()
+        assert received.result() == b""
 
 
-def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> None:
-    with earlier_node(home):
+def test_a_command_skips_a_node_of_another_version(home: Path) -> None:
+    with later_node(home):
         assert run_via_node("send", "4711", "hi", "--durable", home=home).returncode == 0
 
 
-@pytest.mark.parametrize(
-    ("line", "code", "said"),
-    [
-        ("request echo hi", 0, "hi"),
-        ("send 4711 hi --durable", 2, "restart the node. Its error was: unknown argument '--new'"),
-        ("ready", 2, "restart the node"),
-        ("jbos", 2, "did you mean 'jobs'"),
-    ],
-)
-def test_a_command_that_no_node_knows_joins_or_asks_for_a_restart(home: Path, line: str, code: int, said: str) -> None:
+@pytest.mark.parametrize("line", ["request echo hi", "ready"])
+def test_a_command_fails_with_both_versions_if_the_only_node_runs_another(home: Path, line: str) -> None:
     (home / "default" / "nodes" / "desk" / "door").unlink()
-    with earlier_node(home):
+    with later_node(home):
         ended = run_via_node(*line.split(), home=home)
-    assert ended.returncode == code
-    assert said in (ended.stdout + ended.stderr).decode()
+    assert (ended.returncode, ended.stdout) == (2, b"")
+    assert b"the node 'ahead/2' on this machine runs zmesh 0.99, but this command runs 0.12" in ended.stderr
+
+
+def test_a_settings_file_that_only_the_shell_can_read_makes_the_command_join(home: Path) -> None:
+    with open(home / "settings.toml", "w+b") as file:
+        file.write(b"json = true\n")
+        file.flush()
+        os.unlink(file.name)
+        # Only the command gets this number, under which the node has no file.
+        descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, 500)
+    try:
+        line = command("zmesh", "members", "--timeout", "60", "--config", f"/dev/fd/{descriptor}")
+        shell = subprocess.Popen(line, env=environment(home), stdout=subprocess.PIPE, pass_fds=[descriptor])
+    finally:
+        os.close(descriptor)
+    output, _ = shell.communicate(timeout=PATIENCE_S)
+    assert shell.returncode == 0
+    assert json.loads(output.splitlines()[0])["node_id"] == "desk"
 
 
 def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
@@ -250,7 +261,7 @@ def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
             with pytest.raises(TimeoutError):
                 connection.recv(1)
             connection.settimeout(PATIENCE_S)
-            connection.sendall(b"\x92\xa5zmesh\x01")
+            connection.sendall(GREETING)
             assert b"ready" in connection.recv(1000)
 
 
@@ -265,7 +276,7 @@ print(connection.recv(100))
 
 @pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-@pytest.mark.parametrize(("user", "greeting"), [(0, "b'\\x92\\xa5zmesh\\x01'"), (65534, "b''")])
+@pytest.mark.parametrize(("user", "greeting"), [(0, repr(GREETING)), (65534, "b''")])
 def test_another_user_gets_no_answer_even_if_the_files_permit_it(tmp_path: Path, user: int, greeting: str) -> None:
     with node_here(tmp_path, "--name", "desk"), tempfile.TemporaryDirectory() as public:
         socket_file = tmp_path / "default" / "nodes" / "desk" / "door"

@@ -2,6 +2,9 @@
 
 A worker starts in two steps. It imports the user's code and sends ``Loaded``; after ``Join`` it becomes a node, runs
 the startup code, and sends ``Ready``. So new code can be checked while the old worker still has the node's name.
+
+A worker refuses a supervisor of another version, so ``Forked``, ``FatalError``, ``Exited`` and the field
+``Load.protocol_version`` must keep their shapes between versions.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.workers.reloader import WorkingDirectory
 from zmesh.topics.backend import SubscribeOptions
@@ -41,6 +45,7 @@ class Load(_Message, frozen=True):
     # Whether the supervisor shows a prompt on the same terminal.
     shares_prompt: bool
     directory: WorkingDirectory
+    protocol_version: int = PROTOCOL_VERSION
 
 
 class Join(_Message, frozen=True):
@@ -164,6 +169,15 @@ def encode(message: Message) -> bytes:
 
 def decode(line: bytes) -> Message:
     return _decoder.decode(line)
+
+
+class _Versioned(msgspec.Struct):
+    protocol_version: int = 0
+
+
+def version_of(load: bytes) -> int:
+    """The protocol version of an encoded ``Load``, whose other fields may be those of another version."""
+    return msgspec.json.decode(load, type=_Versioned).protocol_version
 
 
 async def messages(reader: asyncio.StreamReader) -> AsyncIterator[Message]:

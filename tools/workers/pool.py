@@ -19,6 +19,7 @@ from zmesh.tools.framework.console import Report, print_error
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait
 from zmesh.tools.hash_seed import seed_of
+from zmesh.tools.installed_version import describe_installed_mismatch
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
@@ -121,6 +122,10 @@ class WorkerPool:
         self._announce_startup()
         return worker
 
+    def describe_mismatch(self) -> str:
+        """Explain that no worker can start, because another version of zmesh is installed by now. Otherwise ""."""
+        return describe_installed_mismatch("a new worker", self._network.node_id)
+
     def _announce_startup(self) -> None:
         """Tell other nodes whether a worker is starting while none serves, so that their errors can say so."""
         if self._stop.is_set or not self._network.is_joined:
@@ -135,7 +140,11 @@ class WorkerPool:
         monitor = HangMonitor(self._network, worker, self.worker_blocked.set)
         monitoring = asyncio.ensure_future(monitor.run(self.report_unhealthy))
         try:
-            await worker.watch(self._fork_server)
+            mismatch = self.describe_mismatch()
+            if mismatch:
+                worker.refuse_start(mismatch)
+            else:
+                await worker.watch(self._fork_server)
         finally:
             monitoring.cancel()
             del self.processes[worker]

@@ -219,6 +219,12 @@ class WorkerProcess:
             self.has_exited = True
             self._changed.set()
 
+    def refuse_start(self, reason: str) -> None:
+        """Mark the worker as failed, in place of ``watch``."""
+        self.failure = FatalError(f"startup failed: {reason}", "")
+        self.has_exited = True
+        self._changed.set()
+
     def receive(self, message: Message) -> None:  # noqa: C901  # It has one case for each message.
         match message:
             case Forked(pid):

@@ -383,6 +383,10 @@ class Supervisor:
 
     async def _deploy(self) -> None:
         """Replace all workers. If the new code does not start, the remaining old workers stay."""
+        mismatch = self.pool.describe_mismatch()
+        if mismatch:
+            self._report_failed_restart(mismatch)
+            return
         has_fixed_ids = any(
             worker.loaded and worker.loaded.has_fixed_ids for worker in self.pool.latest_by_number.values()
         )
@@ -480,9 +484,12 @@ class Supervisor:
         # The pool skips a traceback that repeats the last one, but each failed deployment must show its own.
         self.pool.last_traceback = ""
         self.pool.print_traceback(worker)
-        source = self._network.node_id
         remedy = "Fix the code" if self._settings.reload else "Fix the code, and send SIGHUP again"
-        reason = f"the old workers keep running, because a new worker {worker.exit_reason}. {remedy}"
+        self._report_failed_restart(f"a new worker {worker.exit_reason}. {remedy}")
+
+    def _report_failed_restart(self, cause: str) -> None:
+        source = self._network.node_id
+        reason = f"the old workers keep running, because {cause}"
         # End the previous incident first, so that each failure is logged.
         self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=source)
         self._incidents.begin(IncidentKind.WORKER_RESTART_FAILED, source=source, reason=reason)

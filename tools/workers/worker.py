@@ -32,6 +32,7 @@ from zmesh import Agent, AgentNetwork
 from zmesh.base.model import NodeStatus, clean
 from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
+from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import ConfigurationError, NetworkError, check
 from zmesh.node.network import node_of
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
@@ -101,6 +102,11 @@ def _run(supervisor: socket.socket) -> int:
             line = lines.readline()
         if not line:
             return ExitCode.FAILED
+        supervisor_version = channel.version_of(line)
+        if supervisor_version != PROTOCOL_VERSION:
+            mismatch = describe_mismatch("the supervisor on this machine", supervisor_version, "this worker")
+            supervisor.sendall(channel.encode(FatalError(mismatch, "")))
+            return ExitCode.USAGE
         load = channel.decode(line)
         check(isinstance(load, Load), "the first message from the supervisor to a worker must be Load")
         try:

@@ -120,10 +120,6 @@ class AttachedSession:
 
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
-        if max(request.op.rules.since, request.min_version) > connection.version:
-            # The node is too old for this request, but may have been upgraded while this connection was idle. A read
-            # reveals whether the connection has ended.
-            self.poll()
         call, data = connection.begin(request, limits, self._on_progress)
         is_sent = connection.is_usable and self.send(data, call)
         if not is_sent and not call.is_done:

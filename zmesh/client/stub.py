@@ -35,21 +35,11 @@ class Stub:
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = plain_options(given)
-        self._min_version = self.options.min_version
 
     def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
         if self._call_refusal and op in CALLS:
             raise UsageError(self._call_refusal)
-        return Request(
-            op,
-            self.name,
-            payload,
-            self.options,
-            self.callee.is_stream,
-            job_id,
-            arguments,
-            min_version=self._min_version,
-        )
+        return Request(op, self.name, payload, self.options, self.callee.is_stream, job_id, arguments)
 
     def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
         """Build the request that spawns a job.

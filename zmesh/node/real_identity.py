@@ -65,14 +65,14 @@ def claim_identity(
     ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
     """
     invitation = parse_join_string(config.join) if config.join is not None else None
+    keystore = Keystore(config.home, config.mesh_name if invitation is None else config.mesh or invitation.mesh)
+    _check_no_other_version(keystore, config)
     if invitation is not None:
-        keystore = Keystore(config.home, config.mesh or invitation.mesh)
         if not config.client:
             keystore.check_key()  # Check the key before the invitation is used up.
         with _enrolment_lock(config, is_abandoned):
             _Enroller(keystore, invitation, config, is_abandoned).run()
     else:
-        keystore = Keystore(config.home, config.mesh_name)
         creation_message = create_mesh_if_needed(config)
         if creation_message:
             logger.info("%s", creation_message)
@@ -84,6 +84,16 @@ def claim_identity(
         raise
     seed_addresses = (*invitation.addresses, *config.bootstrap) if invitation is not None else ()
     return keystore, claim, seed_addresses
+
+
+def _check_no_other_version(keystore: Keystore, config: NetworkConfig) -> None:
+    """Raise ``KeystoreError`` if a node of another version runs in the mesh's directory.
+
+    The nodes of a machine take over each other's files, and must be able to talk to each other to coordinate that.
+    """
+    others = keystore.node_store.running_other_versions() if keystore.exists() else []
+    if others:
+        raise KeystoreError(others[0].describe_mismatch("this client" if config.client else "this node"))
 
 
 def _claim_name(keystore: Keystore, config: NetworkConfig) -> IdentityLock:
@@ -289,7 +299,7 @@ class _Enroller:
             enrolled = ask(NodeKeys.generate())
         self._keystore.save_enrolled(enrolled)
         _check_clock(self._invitation, enrolled)
-        _check_assigned_name(self._config, enrolled)
+        _warn_of_other_name(self._config, enrolled)
 
 
 def _is_stored_as_forgotten(keystore: Keystore) -> bool:
@@ -311,21 +321,11 @@ def _check_clock(invitation: Invitation, enrolled: Enrolment) -> None:
         ) from None
 
 
-def _check_assigned_name(config: NetworkConfig, enrolled: Enrolment) -> None:
-    """Raise ``KeystoreError`` if the CA has not granted the configured name. An ephemeral machine only warns."""
-    if config.node_id in (None, enrolled.name):
-        return
-    if is_ephemeral(enrolled.certificate):
+def _warn_of_other_name(config: NetworkConfig, enrolled: Enrolment) -> None:
+    """Warn if the CA has not granted the configured name. It refuses a permanent machine instead."""
+    if config.node_id not in (None, enrolled.name):
         logger.warning(
             "the name %r is in use or named by the policy, so this ephemeral machine is called %r",
             config.node_id,
             enrolled.name,
-        )
-    else:
-        # The CA runs an older version, which assigns another name instead of refusing one that is taken.
-        raise KeystoreError(
-            f"another machine in the mesh is named {config.node_id!r}, so this one was admitted as {enrolled.name!r}: "
-            f"restart it with --name {enrolled.name}, or without --name. If the name belonged to this machine before "
-            f"it lost its keys, run `zmesh invite --name {config.node_id}` on the machine that created the mesh, and "
-            f"join again with --name {config.node_id}"
         )

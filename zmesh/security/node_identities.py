@@ -31,6 +31,7 @@ from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
 from zmesh.base.public import exported_from
 from zmesh.base.system import lock_file, open_private, remove_file, unlock_file
+from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.security.ca.authority import (
     DAY_MS,
@@ -126,6 +127,13 @@ class RunningNode(Struct, frozen=True):
     """The relays that forward traffic to the node, for peers that cannot connect directly."""
     no_way: str = ""
     """Advice for the user if this node and a peer can connect in only one direction. Otherwise, an empty string."""
+    protocol_version: int = PROTOCOL_VERSION
+    """The protocol version of the node's process, or 0 if the node has not stored one."""
+
+    def describe_mismatch(self, own: str) -> str:
+        """Internal. Explain that this node runs another version than ``own``, such as "this client"."""
+        node = f"the node {self.node_id!r} on this machine (process {self.pid})"
+        return describe_mismatch(node, self.protocol_version, own)
 
 
 @exported_from("zmesh.security")
@@ -197,13 +205,13 @@ class IdentityLock:
             write_private(self._directory / QUORUM, data)
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
-        """Write the node's pid and addresses to a file, so that other local programs can find the node.
+        """Write the node's pid, addresses and version to a file, so that other local programs can find the node.
 
         For the arguments, see the fields of ``RunningNode``. Does nothing for a client. Raises ``KeystoreError``.
         """
         if self._directory is not None:
             content = {"node_id": self.identity.node_id, "pid": os.getpid(), "addresses": list(addresses)}
-            content |= {"relays": list(relays), "no_way": no_way}
+            content |= {"relays": list(relays), "no_way": no_way, "protocol_version": PROTOCOL_VERSION}
             write_private(self._directory / ANNOUNCEMENT, json.dumps(content).encode())
 
     def renumber(self, now_ms: int, above: int) -> int:
@@ -504,7 +512,9 @@ class NodeStore:
             content = json.loads(data)
             addresses = tuple(map(str, content["addresses"]))
             relays = tuple(map(str, content.get("relays", ())))
-            return RunningNode(name, int(content["pid"]), addresses, relays, str(content.get("no_way", "")))
+            no_way = str(content.get("no_way", ""))
+            version = int(content.get("protocol_version", 0))
+            return RunningNode(name, int(content["pid"]), addresses, relays, no_way, version)
         except (ValueError, KeyError, TypeError):
             raise KeystoreError(f"the file {path} is corrupt: remove it") from None
 
@@ -512,6 +522,22 @@ class NodeStore:
         """List the running nodes. A node counts as running if it holds its lock and has stored its addresses."""
         with self.guard():
             return self._announced(filter(self._is_locked, self.names_with(ANNOUNCEMENT)))
+
+    def running_other_versions(self) -> list[RunningNode]:
+        """List the running nodes whose protocol version is not that of this process.
+
+        Every version deletes a node's announcement when it locks the name, so the announcement of a locked name is
+        always that of the lock's holder.
+        """
+        # Each starting node calls this method, so it waits for the guard only if some announcement has another version.
+        for name in self.names_with(ANNOUNCEMENT):
+            node = None
+            # A power cut may have damaged the file of a node that no longer runs.
+            with suppress(KeystoreError):
+                node = self.announcement(name)
+            if node is not None and node.protocol_version != PROTOCOL_VERSION:
+                return [each for each in self.running() if each.protocol_version != PROTOCOL_VERSION]
+        return []
 
     def running_at_once(self) -> list[RunningNode]:
         """List the running nodes without waiting for the directory lock, ``guard()``.

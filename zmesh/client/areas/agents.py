@@ -171,7 +171,7 @@ class AttachedMessages:
         options = plain_options(given)
         data = checked_payload(payload, sys.maxsize)  # The connection and the node check its size.
         # The second field, ``function``, is the request's subject. Here, that is the capability, if there is one.
-        request = Request(op, "", data, options, arguments=arguments, min_version=options.min_version)
+        request = Request(op, "", data, options, arguments=arguments)
         if isinstance(options.to, Capability):
             request.function = options.to.name
         return await self._sender.perform(request)

@@ -223,12 +223,8 @@ class AttachedLock:
             await stream.aclose()
 
     def _resume(self, lease: _Lease) -> ReplyStream:
-        """Ask the next node to continue renewing this lease.
-
-        A node before version 0.7 treats the request as a new attempt to take the lock without waiting. That attempt
-        fails or yields another fence, and the lock then counts as lost.
-        """
-        request = state_request(Op.LOCK_ACQUIRE, self._name, 0, ttl_s=self._settings.ttl_s, fence=lease.fence)
+        """Ask the next node to continue renewing this lease."""
+        request = state_request(Op.LOCK_ACQUIRE, self._name, ttl_s=self._settings.ttl_s, fence=lease.fence)
         request.options = Options(timeout_s=max(CHECK_S, RESUME_TIMEOUT_FACTOR * (lease.ends_at - self.clock())))
         return self._sender.open(request)
 
@@ -250,9 +246,9 @@ class AttachedLock:
                 arguments = {"fence": lease.fence, "pid": lease.pid, "is_lost": is_lost}
                 answer = await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, **arguments))
                 # A lease may seem expired only because this process was too busy to read the renewals, so the node's
-                # answer decides. A node of version 0.6 sends an empty answer.
+                # answer decides.
                 seems_expired = not is_lost and not is_unexpired
-                if seems_expired and answer:
+                if seems_expired:
                     return decode(answer, type=bool)
             return is_unexpired
         finally:

@@ -22,17 +22,8 @@ from msgspec import Meta, Struct
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
-from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, ProtocolViolation
+from zmesh.errors import InternalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 8
-# The version of the first release with clients. Neither a node nor a client accepts an older one.
-MIN_VERSION: Final = 3
-# A node of an earlier version ignores ``Capability.node``, and would choose an agent on any machine.
-NAMED_NODES_VERSION: Final = 7
-# A node of an earlier version ignores ``wait_for_ready``.
-WAIT_FOR_READY_VERSION: Final = 8
-# A node of an earlier version ignores a subscriber's ``overflow``, and a topic's ``wait``.
-OVERFLOW_VERSION: Final = 8
 # The name of the socket in a node's directory.
 SOCKET_NAME: Final = "clients"
 # The limit on the open requests of one connection.
@@ -68,18 +59,16 @@ class OpRules(NamedTuple):
     """The operation waits for an event, so a silent node does not make the client time out."""
     needs_worker: bool = False
     """A node that is starting holds the request until its function is served."""
-    since: int = 4
-    """The first version of the protocol that has the operation."""
 
 
 _STATE_READ: Final = OpRules("state", ResendRule.ALWAYS)
 _STATE_WRITE: Final = OpRules("state", ResendRule.NEVER)
 _STATE_WATCH: Final = OpRules("state", ResendRule.ALWAYS, window=1, waits=True)
-_CALL: Final = OpRules("functions", ResendRule.IF_IDEMPOTENT, needs_worker=True, since=3)
-_LOOKUP: Final = OpRules("functions", ResendRule.ALWAYS, needs_worker=True, since=3)
-_SPAWN: Final = OpRules("jobs", ResendRule.IF_JOB_HAS_ID, needs_worker=True, since=3)
-_JOB_READ: Final = OpRules("jobs", ResendRule.ALWAYS, since=3)
-_JOB_WRITE: Final = OpRules("jobs", ResendRule.NEVER, since=3)
+_CALL: Final = OpRules("functions", ResendRule.IF_IDEMPOTENT, needs_worker=True)
+_LOOKUP: Final = OpRules("functions", ResendRule.ALWAYS, needs_worker=True)
+_SPAWN: Final = OpRules("jobs", ResendRule.IF_JOB_HAS_ID, needs_worker=True)
+_JOB_READ: Final = OpRules("jobs", ResendRule.ALWAYS)
+_JOB_WRITE: Final = OpRules("jobs", ResendRule.NEVER)
 
 
 class Op(enum.StrEnum):
@@ -129,17 +118,16 @@ class Op(enum.StrEnum):
     REGISTRY_AGENTS = "registry.agents", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_AGENT = "registry.agent", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_WAIT = "registry.wait", OpRules("agents", ResendRule.ALWAYS)
-    REGISTRY_WATCH = "registry.watch", OpRules("agents", ResendRule.ALWAYS, MAX_WINDOW_ITEMS, waits=True, since=7)
+    REGISTRY_WATCH = "registry.watch", OpRules("agents", ResendRule.ALWAYS, MAX_WINDOW_ITEMS, waits=True)
     SEND = "send", OpRules("agents", ResendRule.NEVER, needs_worker=True)
     REQUEST = "request", OpRules("agents", ResendRule.IF_IDEMPOTENT, needs_worker=True)
     BROADCAST = "broadcast", OpRules("agents", ResendRule.NEVER)
 
     # Topics.
     TOPIC_PUBLISH = "topic.publish", OpRules("topics", ResendRule.IF_IDEMPOTENT)
-    TOPIC_PUBLISH_MANY = "topic.publish_many", OpRules("topics", ResendRule.IF_IDEMPOTENT, since=7)
-    TOPIC_RETAIN = "topic.retain", OpRules("topics", ResendRule.IF_IDEMPOTENT, since=5)
-    TOPIC_REJECT = "topic.reject", OpRules("topics", ResendRule.ALWAYS, since=5)
-    TOPIC_PROGRESS = "topic.progress", OpRules("topics", ResendRule.NEVER, since=7)
+    TOPIC_PUBLISH_MANY = "topic.publish_many", OpRules("topics", ResendRule.IF_IDEMPOTENT)
+    TOPIC_REJECT = "topic.reject", OpRules("topics", ResendRule.ALWAYS)
+    TOPIC_PROGRESS = "topic.progress", OpRules("topics", ResendRule.NEVER)
     TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", ResendRule.ALWAYS, window=1, waits=True)
 
     # State and locks.
@@ -170,6 +158,7 @@ class ClientHello(Struct, tag="hello", omit_defaults=True):
     """A client's first message. The node refuses a client whose settings it cannot honour."""
 
     version: int
+    """The client's ``PROTOCOL_VERSION``."""
     request_timeout_s: Annotated[float, Meta(gt=0)]
     max_message_bytes: int
     bootstrap: tuple[str, ...] = ()
@@ -177,8 +166,6 @@ class ClientHello(Struct, tag="hello", omit_defaults=True):
     join: str | None = None
     strong: str | None = None
     zone: str = ""
-    max_version: int = 0
-    """The newest version that the client speaks. ``version`` is the oldest one that it accepts."""
 
 
 class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
@@ -197,15 +184,6 @@ class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
     time_limit_s: float | None = None
     wait_for_ready: bool = False
 
-    @property
-    def min_version(self) -> int:
-        """The oldest version whose nodes honour all these options, or 0 for any."""
-        if self.wait_for_ready:
-            return WAIT_FOR_READY_VERSION
-        if isinstance(self.to, Capability) and self.to.node is not None:
-            return NAMED_NODES_VERSION
-        return 0
-
 
 class Request(Struct, tag="request", omit_defaults=True):
     """One operation. The node does not decode ``payload``."""
@@ -220,7 +198,6 @@ class Request(Struct, tag="request", omit_defaults=True):
     # Further arguments of the operation, by name.
     arguments: dict[str, Any] = {}
     is_on_demand: bool = False  # The client holds back each credit until its reader asks for the next item.
-    min_version: int = 0  # The client does not send the request to an older node.
     # The rest is set when the request is sent over a socket.
     id: int = 0  # Ids increase within a connection.
     wants_progress: bool = False
@@ -251,8 +228,8 @@ class Cancel(Struct, tag="cancel"):
 class ReplyKind(enum.IntEnum):
     """What a message of the node means."""
 
-    WELCOME = 1  # The data is the node's name, and the id is the agreed version.
-    REFUSED = 2  # The data is the reason.
+    WELCOME = 1  # The data is the node's name, and the id is the node's ``PROTOCOL_VERSION``.
+    REFUSED = 2  # The data is the reason, and the id is as in WELCOME.
     RESULT = 3  # A request or a stream has ended.
     FAILURE = 4  # A request has failed. The data is a ``Failure``.
     ITEM = 5
@@ -299,13 +276,11 @@ class Failure(Struct):
         return InternalError
 
     def to_error(self) -> NetworkError:
-        """The exception, of the nearest class that this version has. No constructor runs."""
+        """The exception, of the nearest class in ``zmesh.errors``. No constructor runs."""
         kind = self._nearest_known_class()
         error = kind.__new__(kind)
         error.args = tuple(self.args)
         vars(error).update(self.attributes)
-        if kind is JournalError and str(error).startswith(NO_JOURNAL):  # Version 0.6 sends no ``case``.
-            error.case = "no_journal"
         return error
 
 

@@ -16,8 +16,6 @@ from zmesh.state.protocol.crdt import ItemKind
 
 # However short the timeout of an operation is, a busy node gets this long to accept the client.
 MIN_NODE_WAIT_S: Final = 2.0
-# A node of an earlier version ignores ``StateArguments.revision``, and would write in any case.
-CHECKED_WRITES_VERSION: Final = 8
 
 
 class StateArguments(Struct, omit_defaults=True):
