@@ -1,4 +1,4 @@
-"""Spans as the unit of work: in ``send``, on the wire, and with nodes that need one record per message."""
+"""Spans as the unit of work: in ``send``, on the wire, and in the rows of the inbox."""
 
 import asyncio
 
@@ -8,11 +8,10 @@ from msgspec.structs import replace
 import zmesh
 from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
-from zmesh.messaging.durable.batches import as_records, size_of, spans_of
+from zmesh.messaging.durable.batches import MESSAGE_BYTES, size_of, spans_of
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import UNAWAITED_SPANS
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchOptions, DurableSpan
 from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED
@@ -20,6 +19,10 @@ from zmesh.messaging.protocol.frames import SEALED
 pytestmark = pytest.mark.computes
 
 FORBIDDEN = 99  # a sender that the policy refuses
+
+
+def rows_of(batch):
+    return list(spans_of(batch, "a", 5000, lambda node, sender, *_: sender != FORBIDDEN))
 
 
 @pytest.mark.parametrize(
@@ -36,16 +39,43 @@ FORBIDDEN = 99  # a sender that the policy refuses
         ({}, {"attempts": 1}, 2),
     ],
 )
-def test_a_span_is_stored_as_its_records_would_be(changes, options, rows):
-    def stored(batch):
-        return list(spans_of(batch, "a", 5000, lambda node, sender, *_: sender != FORBIDDEN))
-
+def test_a_span_is_split_if_its_messages_cannot_share_a_row(changes, options, rows):
     usual = DurableSpan(9, 1, 15, 3, [7, 8], 1, 1000, 50, "a:f", [b"one", b"two"], "jobs", True)
-    spans = [replace(usual, to_agent=10), replace(usual, **changes)]
-    batch = DurableBatch(bytes(16), [], 77, [DurableBatchOptions(1, 77, 3, **options)], spans)
-    assert stored(batch) == stored(as_records(batch))
-    assert len(stored(batch)) == 1 + rows
-    assert size_of(batch) == size_of(as_records(batch))
+    span = replace(usual, **changes)
+    batch = DurableBatch(bytes(16), 77, [DurableBatchOptions(0, 77, 3, **options)], [span])
+    stored = rows_of(batch)
+    assert [(row.first, row.last, after) for row, after in stored] == (
+        [(15, 16, 3)] if rows == 1 else [(15, 15, 3), (16, 16, 15)]
+    )
+    messages = [each for row, _ in stored for each in zip(row.ids(), row.senders, row.payloads, strict=True)]
+    assert messages == list(zip(["a:f", "a:10"], span.senders, span.payloads, strict=True))
+    assert {row.earlier_attempts for row, _ in stored} == {options.get("attempts", 0)}
+    assert size_of(batch) == sum(row.payload_bytes for row, _ in stored) + 2 * MESSAGE_BYTES
+
+
+@pytest.mark.parametrize(
+    ("senders", "sizes", "message_type", "lengths"),
+    [
+        ([7, 8, FORBIDDEN, FORBIDDEN, 7, 8], [0] * 6, 1, [2, 2, 2]),
+        ([7, 7, 8, 8, 8, 7], [0] * 6, SEALED, [2, 3, 1]),
+        ([7] * 5, [SPAN_BYTES // 2 - RECORD_BYTES] * 5, 1, [2, 2, 1]),
+        ([7] * 4, [2 * SPAN_BYTES, 0, 0, 2 * SPAN_BYTES], 1, [1, 2, 1]),
+    ],
+)
+def test_a_span_is_split_into_as_few_rows_as_possible(senders, sizes, message_type, lengths):
+    span = DurableSpan(9, 1, 15, 3, senders, message_type, 1000, 0, "a:f", list(map(bytes, sizes)))
+    batch = DurableBatch(bytes(16), 77, [DurableBatchOptions(0, 77, 3)], [span])
+    assert [len(row.senders) for row, _ in rows_of(batch)] == lengths
+
+
+def test_options_apply_until_the_next_entry():
+    spans = [DurableSpan(9, 1, number, number - 1, [7], 1, 1000, 0, f"job {number}", [b""]) for number in (1, 2, 3)]
+    batch = DurableBatch(bytes(16), 77, [DurableBatchOptions(0, 76, 1), DurableBatchOptions(2, 77, 1)], spans)
+    assert [(row.message_id, row.producer_id) for row, _ in rows_of(batch)] == [
+        ("job 1", 76),
+        ("job 2", 76),
+        ("job 3", 77),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +91,7 @@ def test_a_span_is_stored_as_its_records_would_be(changes, options, rows):
 )
 def test_a_peer_can_name_an_origin_but_cannot_mark_a_message_as_replayed(headers, origin, stored_headers):
     span = DurableSpan(9, 1, 15, 3, [7], 1, 1000, 50, "a:f", [b"one"], trace=headers)
-    batch = DurableBatch(bytes(16), [], 77, [DurableBatchOptions(0, 77, 3, origin=origin)], [span])
+    batch = DurableBatch(bytes(16), 77, [DurableBatchOptions(0, 77, 3, origin=origin)], [span])
     ((stored, _),) = spans_of(batch, "a", 5000, lambda *_: True)
     assert stored.trace == stored_headers
 
@@ -86,11 +116,8 @@ async def sender_to(mesh, worker, **options):
     return sender
 
 
-@pytest.mark.parametrize("is_supported", [True, False])
 @directed
-async def test_spans_are_sent_only_to_nodes_that_support_them(mesh, monkeypatch, is_supported):
-    if not is_supported:
-        monkeypatch.setattr(Recipients, "supports_spans", lambda *_: False)
+async def test_messages_that_are_sent_together_need_one_span_and_one_outcome(mesh, monkeypatch):
     batches = received_by(monkeypatch, DurableInbox, "receive")
     acks = received_by(monkeypatch, DurableOutbox, "receive_ack")
     worker = Worker()
@@ -99,8 +126,8 @@ async def test_spans_are_sent_only_to_nodes_that_support_them(mesh, monkeypatch,
     await sender.handled(*receipts)
     assert worker.done == numbers(20)
     assert [each.message_id for each in worker.messages] == [each.message_id for each in receipts]
-    assert [(len(each.spans), len(each.messages)) for each in batches] == [(1, 0) if is_supported else (0, 20)]
-    assert [each.count for ack in acks for each in ack.handled] == ([20] if is_supported else [1] * 20)
+    assert [len(each.spans) for each in batches] == [1]
+    assert [each.count for ack in acks for each in ack.handled] == [20]
 
 
 @directed

@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from tests.messaging.durable.test_sender import WORK, Sender, Worker, fill_disk, free_disk, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable import receiver as inbox
 from zmesh.messaging.durable.storage.sender_epochs import FORGOTTEN, SPARE_PRODUCERS, UNKNOWN, ProducerHistory
-from zmesh.messaging.protocol.durable.codec import DurableBatch
 
 pytestmark = pytest.mark.computes
 
@@ -95,13 +95,13 @@ async def test_new_numbers_wait_for_room_on_the_disk(mesh):
 
 @pytest.mark.slow
 @directed
-async def test_a_receiver_that_knows_no_producer_ids_shows_the_rollback_by_its_last_number(mesh, monkeypatch):
+async def test_a_receiver_whose_rows_have_no_producer_ids_shows_the_rollback_by_its_last_number(mesh, monkeypatch):
     receive = inbox.DurableInbox.receive
     monkeypatch.setattr(
         inbox.DurableInbox,
         "receive",
         lambda self, node, batch, *others: receive(
-            self, node, DurableBatch(batch.journal_id, [], spans=batch.spans), *others
+            self, node, replace(batch, options=[replace(each, producer_id=UNKNOWN) for each in batch.options]), *others
         ),
     )
     a, _ = await forget_a_batch(mesh, worker := Worker())

@@ -1,4 +1,4 @@
-"""Batches that cannot be stored yet, rows of the inbox, ``once``, and the journal of a stopped node."""
+"""Batches that cannot be stored yet, ``once``, and the journal of a stopped node."""
 
 from __future__ import annotations
 
@@ -10,15 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
-from zmesh.messaging.durable.batches import spans_of
 from zmesh.messaging.durable.intake import PendingBatch, PendingBatches
 from zmesh.messaging.durable.stopped_node import StoredDeadLetters, report_from_journal
-from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord
-from zmesh.messaging.protocol.durable.sender import SPAN_BYTES
+from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableSpan
 
 ONE, OTHER = b"one journal's id", b"the other one's."
 
@@ -31,13 +28,13 @@ class Pending:
         self.dropped: list[int] = []
 
     def arrive(self, number: int, session: object, journal_id: bytes = ONE) -> None:
-        batch = DurableBatch(journal_id, [DurableRecord(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
+        batch = DurableBatch(journal_id, 77, spans=[DurableSpan(9, 1, number, 0, [7], 1, 0, 0, f"id-{number}", [b"x"])])
         self.batches.add(PendingBatch("a", batch, lambda: self.dropped.append(number), session))
 
     def take(self, room: int) -> list[int]:
         taken: list[int] = []
         while (arrived := self.batches.next(lambda _: len(taken) < room)) is not None:
-            taken.append(arrived.batch.messages[0].number)
+            taken.append(arrived.batch.spans[0].first)
         return taken
 
 
@@ -67,59 +64,6 @@ def test_the_batches_of_other_journals_stay() -> None:
     pending.arrive(3, "second")
     assert pending.dropped == [1]
     assert pending.take(10) == [2, 3]
-
-
-# -- which messages of a batch share a row -----------------------------------------------------------------------------
-
-
-def posted(number: int, **changes: Any) -> DurableRecord:
-    """A message that was sent together with those before and after it."""
-    message = DurableRecord(9, 1, number, number - 1, 7, 1, 1000, 0, f"abc:9:1:{number:x}", b"%d" % number)
-    return replace(message, **changes)
-
-
-FORBIDDEN = 99  # a sender that the policy refuses
-
-
-def together(*messages: DurableRecord) -> list[tuple[list[str], list[bytes], int]]:
-    """Of each span its ids, its payloads, and the number before it."""
-    spans = spans_of(DurableBatch(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
-    return [(span.ids(), span.payloads or [], before) for span, before in spans]
-
-
-def test_messages_that_were_sent_together_share_a_row_whoever_sent_them() -> None:
-    ids, payloads, before = f"abc:9:1:{9:x} abc:9:1:a abc:9:1:b".split(), [b"9", b"10", b"11"], 8
-    assert together(*(posted(number, from_agent=number) for number in (9, 10, 11))) == [(ids, payloads, before)]
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"message_type": 2},
-        {"from_agent": FORBIDDEN},
-        {"priority": 2},
-        {"to_agent": 10},
-        {"timestamp": 1001},
-        {"ttl_ms": 50},
-        {"after": 7},
-        {"group": "jobs"},
-        {"is_reassignable": True},
-        {"message_id": "abc:7:1:3"},
-        {"payload": bytes(SPAN_BYTES)},
-    ],
-    ids=lambda change: next(iter(change)),
-)
-def test_a_message_that_differs_has_a_row_of_its_own(change: dict[str, Any]) -> None:
-    """Its sender may be of a version that does not send spans, or have moved it from another agent."""
-    spans = together(posted(9), posted(10, **change), posted(11))
-    assert [payload for _, payloads, _ in spans for payload in payloads] == [b"9", change.get("payload", b"10"), b"11"]
-    assert [message_id for ids, _, _ in spans for message_id in ids][1] == change.get("message_id", "abc:9:1:a")
-    assert len(spans) > 1
-
-
-def test_ids_of_any_form_are_kept() -> None:
-    messages = [posted(number, message_id=f"job {number}") for number in (9, 10)]
-    assert together(*messages) == [(["job 9"], [b"9"], 8), (["job 10"], [b"10"], 9)]
 
 
 # -- once --------------------------------------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ def test_a_row_keeps_its_pin_apart_from_its_trace(pin, trace):
     assert (found.pin, found.trace) == (pin, trace)
 
 
-def test_a_pin_is_stored_as_a_header_which_earlier_formats_have_too():
+def test_a_pin_is_stored_as_a_header():
     header = {PIN_HEADER: '[9,"drive","north"]'}
     assert pack_row(1, message(1, pin=Pin(9, "drive", "north"))) == pack_row(1, message(1, trace=header))
 

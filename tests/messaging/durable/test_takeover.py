@@ -186,22 +186,6 @@ async def test_messages_behind_a_hung_handler_or_without_a_reader_are_a_problem_
     assert incidents.sources("handlers_stuck") == []
 
 
-@directed
-async def test_ids_for_an_earlier_version_begin_with_the_journals_id_by_which_it_finds_them(mesh):
-    a, b = await mesh.node("a"), await mesh.node("b")
-    await b.agent(9, handler=Worker())
-    sender = await Sender.on(a)
-    await sender.knows(9)
-    receipts = [await sender.send(9)]
-    node_of(b.network).control.update_record(voter_preference=0)  # as the record of an earlier version has it
-    await asyncio.sleep(2.0)
-    receipts.append(await sender.send(9))
-    await sender.handled(*receipts)
-    journal = node_of(a.network).durable.outbox.table.journal.journal_id[:6].hex()
-    assert [each.message_id.startswith(journal) for each in receipts] == [False, True]
-    assert [(await sender.why(each)).state for each in receipts] == ["handled"] * 2
-
-
 # -- long work items ---------------------------------------------------------------------------------------------------
 
 
@@ -251,7 +235,7 @@ async def test_work_items_with_a_key_keep_their_order_behind_a_long_one(mesh):
 @BOTH
 @directed
 async def test_a_release_that_its_question_has_overtaken_moves_nothing(mesh, monkeypatch, to):
-    """A busy node of version 0.7 can send them in that order. The answer lets it continue with the released work."""
+    """The answer to the question has let the node continue with the released work."""
     receive_ack = DurableOutbox.receive_ack
     releases = []
 

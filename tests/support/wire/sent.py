@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import astuple, replace
 
-from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableRecord, TracedDurableRecord
+from zmesh.messaging.protocol.durable.codec import DurableBatch
 from zmesh.messaging.protocol.frames import (
     BundleFrame,
     DroppableTopicRecordGroup,
@@ -22,14 +22,14 @@ from zmesh.messaging.protocol.frames import (
     TracedTopicRecordGroup,
 )
 
-PLAIN = {TracedRecordGroup: RecordGroup, TracedTopicRecordGroup: TopicRecordGroup, TracedDurableRecord: DurableRecord}
+PLAIN = {TracedRecordGroup: RecordGroup, TracedTopicRecordGroup: TopicRecordGroup}
 
 
 class AgedFrame(Frame):
     age_ms: int = 0
 
 
-def _plain(traced: RecordGroup | TopicRecordGroup | DurableRecord) -> RecordGroup | TopicRecordGroup | DurableRecord:
+def _plain(traced: RecordGroup | TopicRecordGroup) -> RecordGroup | TopicRecordGroup:
     *fields, trace = astuple(traced)
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
@@ -74,5 +74,4 @@ def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
 
 
 def batch_as_sent(batch: DurableBatch) -> DurableBatch:
-    plain = replace(batch, messages=[_plain(message) for message in batch.messages])
-    return DurableBatch(*astuple(plain)[: len(DurableBatch.__struct_fields__)])
+    return DurableBatch(*astuple(batch)[: len(DurableBatch.__struct_fields__)])

@@ -111,9 +111,9 @@ class BatchIntake:
         refused: list[int] | None = []
         # This also starts the moves for a batch that waits behind another one, so that they run at the same time.
         if self.moves is not None:
-            for span in batch.spans or batch.messages:
+            for span in batch.spans:
                 if span.to_agent not in self.moves.complete:
-                    agents = dict.fromkeys(each.to_agent for each in batch.spans or batch.messages)
+                    agents = dict.fromkeys(each.to_agent for each in batch.spans)
                     refused = self.moves.refused_among(agents)
                     break
         if refused is None or batch.journal_id in self._awaiting_moves:
@@ -136,9 +136,7 @@ class BatchIntake:
         if access.enforced is None or node_id == own or not access.may_on_some_target(node_id, Act.ASK):
             return []
         present = self._registry.agents_of(own)
-        absent = [
-            each.to_agent for each in batch.spans or batch.messages if each.to_agent not in present and not each.group
-        ]
+        absent = [each.to_agent for each in batch.spans if each.to_agent not in present and not each.group]
         return [agent_id for agent_id in absent if not access.would_admit(node_id, NOBODY, own, agent_id, group="")]
 
     def leave(self) -> None:
@@ -193,7 +191,7 @@ class BatchIntake:
         if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
             arrived.release()
             arrived = arrived._replace(release=lambda: None)
-        spans = arrived.batch.spans or arrived.batch.messages
+        spans = arrived.batch.spans
         deadline = wait_deadline(held_since, (held_since + span.ttl_ms / 1000 for span in spans if span.ttl_ms))
         waiting = self._awaiting_moves.setdefault(arrived.batch.journal_id, [])
         waiting.append(arrived._replace(waits_until=inf))
@@ -205,7 +203,7 @@ class BatchIntake:
             if earlier.waits_until <= deadline:
                 break
             waiting[index] = earlier._replace(waits_until=deadline)
-            for span in earlier.batch.spans or earlier.batch.messages:
+            for span in earlier.batch.spans:
                 self.moves.limit_fetch(span.to_agent, deadline)
 
     def resume_after_move(self) -> None:

@@ -720,7 +720,7 @@ class DurableInbox:
     def _missing_parts(self, key: SequenceKey, spans: list[StoredSpan]) -> Iterator[StoredSpan]:
         """Leave out the messages that an interrupted move, or their sender, has brought here already.
 
-        A low number does not prove that: before version 0.10, new messages overtook those on an agent's former node.
+        A low number does not prove that: new messages overtake those on an agent's former node if a fetch times out.
         """
         last = self.machine.last(key)
         may_overlap = bool(spans) and spans[0].first <= last
@@ -816,8 +816,8 @@ class DurableInbox:
     def last_numbers(self, prefix: str, to_agent: int, priority: int, number: int) -> tuple[int, int]:
         """The last stored number of a message's sequence, at this process's start and now.
 
-        ``prefix`` is the first part of the message's id: its producer id, or with earlier versions the beginning of its
-        journal's id. Both numbers are 0 if the message has never been here.
+        ``prefix`` is the first part of the message's id: its producer id. In some stored messages, it is the beginning
+        of their journal's id instead. Both numbers are 0 if the message has never been here.
         """
         for key in map(SequenceKey._make, self.table.last_numbers):
             is_candidate = (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key)
@@ -937,10 +937,8 @@ class Deduplicator:
 
     def _is_of_earlier_producer(self, sequence: SequenceKey, stored: StoredSpan, batch: DurableBatch) -> bool:
         """Whether a duplicate is from an earlier process of its sender, which may have forgotten what came after it."""
-        # Earlier versions of zmesh name no producers, so both of these may be ``UNKNOWN``.
-        sent_by = batch.producer_id
-        numbered_by = stored.producer_id
-        if sent_by in (UNKNOWN, numbered_by):
+        numbered_by = stored.producer_id  # It is ``UNKNOWN`` if the sender's row records no producer.
+        if numbered_by == batch.producer_id:
             return False
         original_numbered_by = self._table.history_of(*sequence).at(stored.last)
         return numbered_by in (UNKNOWN, original_numbered_by)

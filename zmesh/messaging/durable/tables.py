@@ -107,8 +107,7 @@ class OutboxTable(SpanTable):
         """Open the table. The numbers of all sequences continue after ``wall_ms``, the present time.
 
         Starting from the time protects a file that was restored from a backup, and has therefore forgotten the numbers
-        used since. The time in milliseconds is usually higher than those numbers. No message then has to be renumbered,
-        and receivers that do not support producer ids do not mistake new messages for duplicates.
+        used since. The time in milliseconds is usually higher than those numbers. No message then has to be renumbered.
         """
         super().__init__(journal, "outbox", max_sequences)
         # An implausibly late clock is ignored, because it would use up the numbers.

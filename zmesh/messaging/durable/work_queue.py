@@ -768,7 +768,7 @@ class WorkQueue:
         producers = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
         # The receiver drops the unlisted messages up to ``last``. If this journal was rolled back, it has forgotten
         # some messages, which must not be dropped. ``producers`` tells the receiver which numbers are still known here.
-        # Earlier versions of zmesh ignore that field, so ``last`` is capped at the last known number too.
+        # That does not protect rows without a recorded producer, so ``last`` is capped at the last known number too.
         last = 0
         if producers:
             _, last_known = producers[-1]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,8 +10,6 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.support import PROGRAMS
-from tests.support.processes import start
 from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, agents, in_loop, node_of, until
 from zmesh.messaging.durable.service import MemberCopy
 from zmesh.messaging.durable.tables import InboxTable
@@ -219,32 +216,6 @@ async def test_only_the_node_of_an_agent_says_what_that_has_done(home: Path) -> 
             outbox.receive_ack(node_id, ended)
             assert outbox.state_of(sent.message_id) is state
         is_over.set()
-
-
-@pytest.mark.slow
-@in_loop
-async def test_nodes_of_earlier_versions_take_part(tmp_path: Path, earlier_version: Path) -> None:
-    heard: list[bytes] = []
-    async with Mesh(tmp_path / "home") as mesh:
-        a = await mesh.node("a")
-        seven = await a.register_agent(7)
-        await a.register_agent(9, handler=lambda message: heard.append(message.payload))
-        child = str(PROGRAMS / "earlier_child.py")
-        arguments = [sys.executable, child, str(tmp_path / "old"), a.invite()]
-        process = start(arguments, earlier_version)
-        assert process.stdout is not None
-        try:
-            assert await asyncio.to_thread(process.stdout.readline) == b"ready\n"
-            await until(lambda: a.registry.queues_of(GROUP), "its queue is known")
-            await seven.publish(GROUP, b"published", durable=True)
-            await seven.send(zmesh.Capability("work"), b"sent", durable=True)
-            told = {await asyncio.to_thread(process.stdout.readline) for _ in range(3)}
-            assert told == {b"None published\n", b"31 published\n", b"32 sent\n"}
-            await until(lambda: heard == [b"from an earlier version"], "what it sends comes here")
-            await until(lambda: node_of(a).durable.work_of(32) == 0, "nothing is kept for it")
-        finally:
-            process.kill()
-            await asyncio.to_thread(process.communicate)
 
 
 @pytest.mark.slow

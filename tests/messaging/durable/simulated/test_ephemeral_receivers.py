@@ -348,13 +348,11 @@ async def test_handled_message_does_not_expire_with_the_rest_of_its_span(mesh):
     assert node_of(server.network).plane.runtime.losses.log.find("", 0, first.message_id) is None
 
 
-@pytest.mark.parametrize("receiver", ["permanent", "earlier", "ephemeral"])
+@pytest.mark.parametrize("receiver", ["permanent", "ephemeral"])
 @directed
 async def test_only_messages_for_ephemeral_machines_are_kept_and_they_take_no_room(mesh, receiver):
     server = await mesh.node("server")
     node = await (mesh.node("worker") if receiver == "permanent" else ephemeral(mesh))
-    if receiver == "earlier":
-        await node.call(node_of(node.network).own_record.change, protocol_revision=8)
     await node.agent(7, handler=collect([], 100))
     (receipt,) = await send(server, [1])
     await server.call(receipt.delivered)

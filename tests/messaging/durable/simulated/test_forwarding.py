@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.directed import directed, ephemeral
@@ -270,183 +270,10 @@ async def test_slow_receiver_gets_messages_in_order_across_all_paths(mesh):
     assert got == list(range(25))
 
 
-@directed
-async def test_node_that_stops_hands_over_what_waits_for_an_earlier_version(mesh, caplog):
-    server = await mesh.node("server")
-    old = await mesh.node("old")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=7)
-    await old.agent(7, handler=(got := []).append)
-    web = await ephemeral(mesh)
-    sender = await web.agent()
-    await web.call((await web.call(sender.send, 7, b"", durable=True)).handled, 1)
-    assert (got[0].sender_node, server.statistics.durable_stored) == ("web", 0)
-    await old.leave()
-    await asyncio.sleep(1)
-    await web.call(sender.send, 7, b"", durable=True)
-    assert waiting(server) == 0
-    await web.leave()
-    assert waiting(server) == 1
-    assert "undelivered" not in caplog.text
-
-
-def journal_of(node):
-    return node_of(node.network).durable.outbox.table.journal.journal_id
-
-
-def sending_journals(node):
-    return {journal_id for journal_id, _, _ in node_of(node.network).durable.inbox.table.last_numbers}
-
-
-async def earlier_node(mesh, name="old"):
-    node = await mesh.node(name)
-    await node.call(node_of(node.network).own_record.change, protocol_revision=7)
-    return node
-
-
-@directed
-async def test_events_for_an_absent_member_of_an_earlier_version_stay_with_their_sender(mesh):
-    server = await mesh.node("server")
-    old = await earlier_node(mesh)
-    web = await ephemeral(mesh)
-    await create_group(server)
-    member = await subscribe(old, [])
-    await asyncio.sleep(1)
-    await old.call(member.close)
-    await asyncio.sleep(1)
-    await publish(web, range(3))
-    assert (waiting(web), waiting(server)) == (3, 0)
-    await subscribe(old, got := [])
-    await mesh.until(lambda: len(got) == 3, 10)
-
-
-@directed
-async def test_events_for_a_group_of_an_earlier_version_stay_with_their_sender_until_it_is_upgraded(mesh):
-    server = await mesh.node("server")
-    await create_group(server)
-    # Version 0.7 writes the record without its last field. The node that wrote it is not listed.
-    records = node_of(server.network).group_directory.table.records
-    records["orders", "billing"] = DurableGroup(*astuple(records["orders", "billing"])[:12])
-    web = await ephemeral(mesh)
-    await publish(web, range(3))
-    assert (waiting(web), waiting(server)) == (3, 0)
-    member = await subscribe(server, got := [])
-    await mesh.until(lambda: len(got) == 3, 10)
-    await server.call(member.close)
-    await asyncio.sleep(1)
-    await publish(web, range(2))
-    assert (waiting(web), waiting(server)) == (0, 2)
-
-
-@directed
-async def test_unrelated_node_of_an_earlier_version_keeps_only_messages_for_unknown_agents_from_the_server(mesh):
-    server = await mesh.node("server")
-    await earlier_node(mesh)
-    web = await ephemeral(mesh)
-    await create_group(server)
-    await publish(web, range(3))
-    await web.call((await web.agent()).send, 7, b"", durable=True)
-    assert (waiting(web), waiting(server)) == (1, 3)
-
-
-@pytest.mark.parametrize(
-    ("kind", "restarts"),
-    [
-        *((kind, restarts) for kind in ("agent", "capability", "group") for restarts in ([], ["web"])),
-        ("agent", ["server"]),
-        ("group", ["server"]),
-        ("group", ["server", "server"]),
-        ("group", ["web", "server"]),
-    ],
-    ids=str,
-)
-@directed
-async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appears_later(mesh, kind, restarts):
-    server = await mesh.node("server")
-    web = await ephemeral(mesh)
-    sender = await web.agent()
-    await create_group(server)
-    worker = await ephemeral(mesh, "worker")
-    await worker.agent(capabilities=["print"])
-    await asyncio.sleep(1)
-    mesh.power_off("worker")
-
-    async def send(numbers):
-        for number in numbers:
-            if kind == "group":
-                await publish(web, [number])
-            else:
-                to = 7 if kind == "agent" else zmesh.Capability("print")
-                await web.call(sender.send, to, bytes([number]), durable=True)
-
-    await send(range(5))
-    web.restarts_ephemeral = True
-    for name in restarts:
-        node, other = (web, server) if name == "web" else (server, web)
-        await node.leave()
-        await asyncio.sleep(1)
-        await node.start(bootstrap=other.network.info().addresses)
-        await asyncio.sleep(3)
-        sender = await web.agent()
-    assert (waiting(web), waiting(server)) == (0, 5)
-    old = await earlier_node(mesh)
-    got = []
-    if kind == "group":
-        await subscribe(old, got)
-    else:
-        await old.agent(7, capabilities=["print"], handler=got.append)
-    await asyncio.sleep(0.5)
-    await send(range(5, 8))
-    await mesh.until(lambda: len(got) == 8, 60)
-    await asyncio.sleep(20)
-    numbers = [each.value if kind == "group" else each.payload[0] for each in got]
-    # Work for a lost agent waits for the takeover, and later work does not.
-    assert (sorted(numbers) if kind == "capability" else numbers) == list(range(8))
-    assert sending_journals(old) == {journal_of(web)}
-    assert web.statistics.durable_outbox_bytes == server.statistics.durable_outbox_bytes == 0
-
-
-@pytest.mark.slow
-@directed
-async def test_sender_takes_back_more_than_it_keeps_in_memory(mesh):
-    server = await mesh.node("server")
-    web = await ephemeral(mesh)
-    sender = await web.agent()
-    await earlier_node(mesh, "unrelated")
-    await (await mesh.node("worker")).agent(7)
-    await asyncio.sleep(1)
-    mesh.power_off("worker")
-    await asyncio.sleep(10)
-    for number in range(40):
-        await web.call(sender.send, 7, bytes([number]) * 1024 * 1024, durable=True)
-    assert (waiting(web), waiting(server)) == (0, 40)
-    old = await earlier_node(mesh)
-    await old.agent(7, handler=(got := []).append)
-    await mesh.until(lambda: len(got) == 40, 60)
-    assert [each.payload[0] for each in got] == list(range(40))
-    assert sending_journals(old) == {journal_of(web)}
-
-
-@pytest.mark.parametrize("fault", ["the sender is down", "the copy is forged"])
-@directed
-async def test_server_delivers_to_an_earlier_version_what_its_sender_cannot_take_back(mesh, fault):
-    server = await mesh.node("server")
-    web = await ephemeral(mesh)
-    await web.call((await web.agent()).send, 7, b"page", durable=True)
-    mesh.power_off("web")
-    if fault == "the copy is forged":
-        (stored,) = node_of(server.network).durable.outbox.all_stored()
-        stored.message_type += 1
-        web.restarts_ephemeral = True
-        await web.start()
-    old = await earlier_node(mesh)
-    await old.agent(7, handler=(got := []).append)
-    await mesh.until(lambda: got, 20)
-    assert sending_journals(old) == {journal_of(server)}
-
-
-def test_version_mark_does_not_change_what_the_author_of_a_group_signs():
+def test_further_element_of_a_stored_group_is_not_signed():
     fields = ("orders", "billing", 1, GroupState.ACTIVE, "", 1, "", "a", 0, "a", b"certificate", b"")
-    assert signed_part(DurableGroup(*fields, True)) == b"\xc1durable group" + msgpack.encode(fields)
+    stored = msgpack.decode(msgpack.encode((*fields, True)), type=DurableGroup)
+    assert signed_part(stored) == b"\xc1durable group" + msgpack.encode(fields)
 
 
 @directed
@@ -486,11 +313,12 @@ async def test_count_is_logged_before_the_grace_period_and_again_if_it_changes(m
 
 @directed
 async def test_node_that_stops_counts_the_dead_letters_that_only_it_has(mesh, caplog):
-    server = await mesh.node("server")
-    await server.call(node_of(server.network).own_record.change, protocol_revision=8)
+    await mesh.node("server")
     worker = await ephemeral(mesh, "worker", durable_attempts=1)
     await worker.agent(7, handler=lambda _: 1 / 0)
-    await server.call((await server.agent()).send, 7, b"", durable=True)
+    mesh.power_off("server")
+    await asyncio.sleep(10)
+    await worker.call((await worker.agent()).send, 7, b"", durable=True)
     await mesh.until(lambda: "was dead-lettered" in caplog.text, 5)
     await worker.leave()
     assert "and 1 dead letters. They exist only in" in caplog.text

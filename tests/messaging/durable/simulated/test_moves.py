@@ -315,19 +315,6 @@ async def test_former_node_that_does_not_answer_is_reported_and_hands_over_later
 
 
 @unhurried
-async def test_sibling_of_an_earlier_version_delays_nothing(mesh):
-    desk = machine(mesh, "desk")
-    new = await desk()
-    old = await desk()
-    await old.call(node_of(old.network).own_record.change, protocol_revision=9)
-    await asyncio.sleep(1)
-    packer = Packer()
-    await packer.register(new)
-    await old.send([0])
-    await packer.expect(mesh, [0], 1.0)
-
-
-@unhurried
 async def test_suspended_sibling_without_a_journal_delays_nothing(mesh):
     desk = machine(mesh, "desk")
     program = await desk()

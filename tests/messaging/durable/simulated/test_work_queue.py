@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import zmesh
-from zmesh.messaging.durable.recipients import Recipients
+from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.storage.members import MemberTable
 from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
@@ -185,7 +185,8 @@ def test_what_a_dead_node_has_stored_is_done_by_others_and_not_again(to: zmesh.C
 
 @pytest.mark.slow
 def test_it_would_wait_for_the_dead_node_if_its_sender_did_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recipients, "supports_reassignment", lambda *_: False)
+    apply = Shipper.apply
+    monkeypatch.setattr(Shipper, "apply", lambda self, effects, assignee="", **options: apply(self, effects, **options))
     with pytest.raises(LivenessFailure, match="others do what it had stored"):
         run(with_slow_handlers(None), lose_a_worker_for_a_while)
 

@@ -11,14 +11,12 @@ from msgspec.structs import replace
 
 from tests.support.wire.sent import batch_as_sent
 from tests.support.wire.vectors import accepted
-from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchAck,
     DurableBatchOptions,
     DurableOutcome,
-    DurableRecord,
     DurableSpan,
     ForwardedBatch,
     InboxMove,
@@ -44,21 +42,22 @@ DECODERS = {
     "revive": decode_durable_ack,
 }
 SPAN = DurableSpan(9, 1, 15, 0, [7, 8], 1, 0, 0, "a:f", [b"one", b"two"])
+BATCH = DurableBatch(JOURNAL, 77, [DurableBatchOptions(0, 77, 0)], [SPAN])
 
 NUMBERS = st.integers(1, (1 << 63) - 1)
 AGENTS = st.integers(0, (1 << 64) - 1)
-MESSAGES = st.builds(
-    DurableRecord,
+SPANS = st.builds(
+    DurableSpan,
     AGENTS,
     st.integers(0, 3),
     NUMBERS,
     st.integers(0, (1 << 63) - 1),
-    AGENTS,
+    st.lists(AGENTS, min_size=1, max_size=1),
     st.integers(0, 5),
     st.integers(-(1 << 63), (1 << 63) - 1),
     st.integers(0, (1 << 32) - 1),
     st.text(st.characters(codec="utf-8"), max_size=200),
-    st.binary(max_size=100),
+    st.lists(st.binary(max_size=100), min_size=1, max_size=1),
 )
 STREAMS = st.lists(st.builds(SequencePosition, AGENTS, st.integers(0, 3), st.integers(0, (1 << 63) - 1)), max_size=4)
 
@@ -75,24 +74,15 @@ def test_vectors(name: str) -> None:
     data, meaning = VECTORS[name]
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
-    meaning = msgpack.unpackb(data)
-    if name == "post":  # these two are from earlier versions, and get the defaults of the later fields
-        meaning += [[], False]
-    elif name == "note":
-        meaning[3][0].append(1)
-    if name in ("post", "spans"):
-        meaning[3] = [[*options, Encoding.BYTES, None] for options in meaning[3]]
-    elif name == "move":  # Its options have no pin.
-        meaning[15][4][0][4][0][2].append(None)
     said = DECODERS[name](data)
     said = batch_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning
-    assert encode_durable(said) == msgpack.packb(meaning)
+    assert encode_durable(said) == data
 
 
-@given(st.lists(MESSAGES, min_size=1, max_size=5))
-def test_every_batch_comes_back(messages: list[DurableRecord]) -> None:
-    batch = DurableBatch(JOURNAL, messages)
+@given(st.lists(SPANS, min_size=1, max_size=5))
+def test_every_batch_comes_back(spans: list[DurableSpan]) -> None:
+    batch = replace(BATCH, spans=spans)
     assert batch_as_sent(decode_durable_batch(encode_durable(batch))) == batch
 
 
@@ -107,23 +97,26 @@ def test_every_control_message_comes_back(
 @pytest.mark.parametrize(
     "wrong",
     [
-        DurableBatch(JOURNAL, []),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "", b"")], spans=[SPAN]),
-        DurableBatch(JOURNAL, [], spans=[SPAN] * 2049),
-        DurableBatch(JOURNAL, [], spans=[replace(SPAN, senders=[7])]),
-        DurableBatch(JOURNAL, [], spans=[replace(SPAN, senders=[], payloads=[])]),
-        DurableBatch(JOURNAL, [], spans=[replace(SPAN, first=(1 << 63) - 1)]),
+        replace(BATCH, journal_id=b"short"),
+        replace(BATCH, spans=[]),
+        replace(BATCH, spans=[SPAN] * 2049),
+        replace(BATCH, options=[]),
+        replace(BATCH, options=[DurableBatchOptions(1, 77, 0)]),
         *(
-            DurableBatch(JOURNAL, [], spans=[replace(SPAN, message_id=wrong)])
-            for wrong in ("f", "a:g", "a:0f", "x" * 198 + ":f")
+            replace(BATCH, spans=[replace(SPAN, **wrong)])
+            for wrong in (
+                {"senders": [7]},
+                {"senders": [], "payloads": []},
+                {"first": (1 << 63) - 1},
+                {"first": 0},
+                {"after": -1},
+                {"priority": 4},
+                {"message_type": 12},
+                {"ttl_ms": 1 << 32},
+                {"senders": [7], "payloads": [b""], "message_id": "x" * 201},
+                *({"message_id": wrong} for wrong in ("f", "a:g", "a:0f", "x" * 198 + ":f")),
+            )
         ),
-        DurableBatch(b"short", [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 4, 1, 0, 1, 1, 0, 0, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 0, 0, 1, 1, 0, 0, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, -1, 1, 1, 0, 0, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 12, 0, 0, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 1 << 32, "", b"")]),
-        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "x" * 201, b"")]),
     ],
 )
 def test_what_breaks_a_limit_is_refused(wrong: DurableBatch) -> None:
@@ -141,8 +134,8 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
 
 
 def test_forwarded_batch_has_options_for_each_span_and_may_only_recall() -> None:
-    recall = ForwardedBatch(JOURNAL, [], 77, recalled=["4d:0"])
-    assert msgpack.unpackb(encode_durable(recall)) == [JOURNAL, [], 77, [], [], False, ["4d:0"]]
+    recall = ForwardedBatch(JOURNAL, 77, recalled=["4d:0"])
+    assert msgpack.unpackb(encode_durable(recall)) == [JOURNAL, 77, [], [], False, ["4d:0"]]
     assert decode_durable_batch(encode_durable(recall)).recalled == ["4d:0"]
     batch = replace(recall, spans=[SPAN], options=[DurableBatchOptions(0, 77, 0)], recalled=[])
     assert decode_durable_batch(encode_durable(batch)).spans == [SPAN]

@@ -69,7 +69,6 @@ class QueueBacklog:
         self.payload_bytes = 0
         self.last = 0  # The newest message has this number.
         self.oldest: list[StoredSpan] = []  # The list has at least one row, and at most ``MAX_NAMED``.
-        self.origins: set[str] = set()  # These other nodes have had events in the backlog.
         self.eligible_groups: list[EligibleGroup] = []
         self.end_state: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
         self.cursors: dict[str, BacklogCursor] = {}  # The key is the eligible group's pattern.
@@ -140,8 +139,6 @@ class QueueBacklogs:
         self._workload.reserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes += size
         backlog.last = stored.last
-        if stored.origin:
-            backlog.origins.add(stored.origin)
         backlog.ids_match_numbers = backlog.ids_match_numbers and stored.message_id.endswith(f":{stored.first:x}")
         if len(backlog.oldest) < MAX_NAMED:
             backlog.oldest.append(stored)

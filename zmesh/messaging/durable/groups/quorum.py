@@ -46,7 +46,7 @@ class QuorumHome(Protocol):
 class KnownMesh(Struct, frozen=True):
     """What a node remembers of the mesh from the last time it had a quorum. This is stored across restarts."""
 
-    # The mesh had this many permanent machines. ``names`` may list fewer, because version 0.7 stores no names.
+    # The mesh had this many permanent machines. ``names`` may list fewer, because a stored value may lack that field.
     machines: int = 0
     names: tuple[str, ...] = ()
     # These machines each ran a keeper, and had a copy of the directory.

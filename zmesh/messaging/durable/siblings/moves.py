@@ -357,7 +357,7 @@ class InboxMoves:
         if not self._locator.is_up(name):
             return False  # The sibling is starting or stopping.
         if not self._locator.shares_inboxes(self._runtime.node_id, name):
-            return True  # An earlier version keeps its messages for as long as it runs.
+            return True  # A client or an ephemeral node hands nothing over.
         if request.to_agent not in self._queued:
             self._acks.send_move(name, request)
         return False
@@ -392,7 +392,7 @@ class InboxMoves:
         for sequence in move.sequences:
             key = SequenceKey(sequence.journal_id, move.to_agent, sequence.priority)
             ends[key] = SequenceEnd(sequence.last, sequence.producers)
-            batch = DurableBatch(sequence.journal_id, [])
+            batch = DurableBatch(sequence.journal_id, producer_id=0)  # Each span's options name its own producer.
             for moved in sequence.spans:
                 # The sibling has checked the origin already.
                 spans.append(stored_span(batch, moved.span, moved.options, moved.from_node, wall_ms, is_own=True))

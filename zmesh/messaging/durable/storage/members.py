@@ -39,8 +39,7 @@ class MemberTable:
     There are two kinds of row:
 
     - ``members:<group><NUL><queue>`` lists the known members of a group, or of one of its queues.
-    - ``group:<pattern><NUL><queue>`` holds one record of the mesh's directory of durable queue groups. Earlier versions
-      ignore these rows.
+    - ``group:<pattern><NUL><queue>`` holds one record of the mesh's directory of durable queue groups.
 
     The methods that load rows block. They report and delete any damaged row.
     """

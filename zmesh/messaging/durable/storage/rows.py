@@ -33,7 +33,7 @@ A head has the following parts, in this order. Flags in the byte of the message 
 The array of ``EXTENDED`` has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts``
 and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES.
 
-From storage format 14 on, a ``pin`` is stored as JSON in the header ``PIN_HEADER``, where earlier releases can skip it.
+From storage format 14 on, a ``pin`` is stored as JSON in the header ``PIN_HEADER``.
 
 Delivery attempts are not counted in these rows, but in the table ``attempts``. From version 4 on, a count of -1 there
 marks a message that has ended.
@@ -100,7 +100,7 @@ class StoredSpan(Struct):
     # This many messages have ended out of order. They stay in the span, because it can shrink only at its front.
     ended_out_of_order: int = 0
     trace: dict[str, str] | None = None  # A traced message is a span by itself, with these headers.
-    # This identifies the sender's process that numbered the messages. Earlier releases of zmesh leave it ``UNKNOWN``.
+    # This identifies the sender's process that numbered the messages. It is ``UNKNOWN`` in rows before version 4.
     producer_id: int = UNKNOWN
     oldest: int = 0  # When the span was stored, the sender had no messages of the sequence below this number.
 
@@ -139,7 +139,7 @@ class StoredSpan(Struct):
             first=first,
             last=last,
             senders=self.senders[begin:end],
-            message_id=self.ids()[begin],
+            message_id=next(self.ids_from(first)),
             payloads=payloads[begin:end],
             payload_bytes=sum(map(len, payloads[begin:end])),
             attempts={},
@@ -153,13 +153,6 @@ class StoredSpan(Struct):
     def ids_from(self, number: int) -> Iterator[str]:
         """Lazily generate the ids of the messages from this number on."""
         return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
-
-    def has_ids(self, ids: list[str]) -> bool:
-        """Whether the span's consecutive ids equal the given ids."""
-        try:
-            return self.ids() == ids
-        except ValueError:
-            return False
 
     def row_of(self, number: int) -> int:
         """The row that this message would have as a span by itself."""

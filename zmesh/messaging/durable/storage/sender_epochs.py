@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
-# Messages that an earlier version of zmesh has numbered or stored have this producer id.
+# Journals before version 4 record no producers, so their messages have this producer id.
 UNKNOWN: Final = 0
 # Numbers from before the oldest remembered producer have this producer id.
 FORGOTTEN: Final = -1

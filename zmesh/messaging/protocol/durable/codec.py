@@ -45,39 +45,11 @@ _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURN
 _SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
 
 
-class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One durable message. ``ttl_ms`` is its remaining lifetime when the batch is made, 0 for no limit."""
-
-    to_agent: WireAgentId
-    priority: WirePriority
-    number: _SequenceNumber
-    # This is the number of the closest earlier message that the sender still stores, or 0. If the receiver lacks that
-    # message, it reports a gap.
-    after: WireNumber
-    from_agent: WireAgentId
-    message_type: WireMessageType
-    # The timestamp is in milliseconds since the epoch, on the sender's clock.
-    timestamp: WireTimestamp
-    ttl_ms: WireTtl
-    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
-    payload: bytes
-    # This is the group to which the message was published, if any. Older nodes ignore this field and the next.
-    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
-    # If true, the sender keeps the message until it is handled, and may reassign it to another agent.
-    is_reassignable: bool = False
-
-
-class TracedDurableRecord(DurableRecord, frozen=True):
-    """A durable message with trace headers, which older nodes ignore."""
-
-    trace: TraceHeaders | None = None
-
-
 MAX_TARGET_CHARS: Final = 4096
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Options for the messages of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
+    """Options for the spans of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
 
     at: WireNumber
     # This identifies the process that numbered the messages. It is 0 if the process is unknown.
@@ -100,34 +72,37 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
 class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Consecutive durable messages that differ only in their senders and payloads.
 
-    The fields describe the first message, as in ``DurableRecord``. Each following message has the next number and the
-    next id. Spans are sent only to nodes that announce ``supports_durable_spans``.
+    The fields describe the first message. Each following message has the next number and the next id.
     """
 
     to_agent: WireAgentId
     priority: WirePriority
     first: _SequenceNumber
+    # This is the number of the closest earlier message that the sender still stores, or 0. If the receiver lacks that
+    # message, it reports a gap.
     after: WireNumber
     senders: list[WireAgentId]
     message_type: WireMessageType
+    # The timestamp is in milliseconds since the epoch, on the sender's clock.
     timestamp: WireTimestamp
+    # This is the remaining lifetime when the batch is made, or 0 for no limit.
     ttl_ms: WireTtl
     message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
     payloads: Annotated[list[bytes], Meta(min_length=1)]
+    # This is the group to which the messages were published, if any.
     group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
+    # If true, the sender keeps the messages until they are handled, and may reassign them to another agent.
     is_reassignable: bool = False
     trace: TraceHeaders | None = None
 
 
 class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An ordered batch of durable messages from one sender's journal. It uses either ``messages`` or ``spans``."""
+    """An ordered batch of durable messages from one sender's journal."""
 
     journal_id: _JournalId
-    messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This identifies the sender's process. Older nodes omit and ignore this field and ``options``.
-    producer_id: WireNumber = 0
+    # This identifies the sender's process.
+    producer_id: WireNumber
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
     spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # If true, the receiver may delay reporting that it has handled these messages. The sender sets this flag when it
     # expects that no caller is waiting for the report.
@@ -143,12 +118,6 @@ class ForwardedBatch(DurableBatch, frozen=True):
     # - Otherwise: a request about spans that were forwarded earlier, usually to delete them. The entries are the
     #   recall ids of those spans (see ``ServerRequest``).
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
-
-
-class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
-    """The type for decoding, which has every optional field that a sender may include."""
-
-    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # it narrows the item type
 
 
 class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -169,7 +138,6 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
     # This identifies the process that numbered the messages.
     producer_id: WireNumber = 0
-    # A count above 1 is sent only to nodes with ``supports_durable_spans``.
     count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1
 
 
@@ -214,7 +182,6 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # Each entry says that the receiver has finished with all messages up to the entry's ``last``.
-    # Older nodes ignore this field and those after it.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # This requests a status update from the other side. The sender of the messages answers with ``assignments``. The
     # receiver of the messages answers with ``ended``.
@@ -276,7 +243,7 @@ class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ended: WireNumber = 0  # All messages up to this number have ended.
     # These are the numbers of the messages that became dead letters. A journal keeps no more than this many.
     failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
-    # This process of the sender has numbered the message ``ended``. Nodes before version 0.10 drop the field.
+    # This process of the sender has numbered the message ``ended``.
     producer_id: WireNumber = 0
 
 
@@ -297,7 +264,7 @@ class BookmarkMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class LetterAck(DurableBatchAck, frozen=True):
-    """An ack about the messages of an ephemeral receiver. Only nodes of version 0.9 or later read these fields."""
+    """An ack about the messages of an ephemeral receiver."""
 
     letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
     bookmarks: BookmarkMessage | None = None
@@ -344,7 +311,7 @@ class InboxMove(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SiblingAck(LetterAck, frozen=True):
-    """An ack about the nodes of one machine. Only nodes of version 0.10 or later get it."""
+    """An ack about the nodes of one machine."""
 
     move: InboxMove | None = None
     # The receiver is asked to revive this stopped node of its machine.
@@ -352,7 +319,7 @@ class SiblingAck(LetterAck, frozen=True):
 
 
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.
-_batch_decoder = LateDecoder(_ReceivedDurableBatch)
+_batch_decoder = LateDecoder(ForwardedBatch)
 _ack_decoder = LateDecoder(DurableBatchAck)
 _long_ack_decoder = LateDecoder(SiblingAck)
 # An encoded ``DurableBatchAck`` starts with this byte, which is MessagePack's header for an array of its length.
@@ -371,10 +338,10 @@ def decode_durable_batch(data: bytes) -> ForwardedBatch:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
     if batch.recalled is not None:
-        if batch.messages or len(batch.options) != len(batch.spans):
+        if len(batch.options) != len(batch.spans):
             raise ProtocolViolation("malformed_post", "a forwarded batch must have spans, each with its own options")
-    elif bool(batch.messages) == bool(batch.spans):
-        raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")
+    elif not (batch.spans and batch.options and batch.options[0].at == 0):
+        raise ProtocolViolation("malformed_post", "a batch must have spans, and options for the first of them")
     if sum(map(_checked_length, batch.spans)) > MAX_DURABLE_BATCH:
         raise ProtocolViolation("malformed_post", f"a batch has more than {MAX_DURABLE_BATCH} messages")
     return batch
