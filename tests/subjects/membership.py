@@ -74,7 +74,9 @@ def _bytes(data: bytes) -> int:
 def _alive(alive: Alive) -> int:
     contact = alive.contact
     hosts = ARRAY + sum(_text(host) for host in contact.hosts)
-    who = ARRAY + _text(contact.node_id) + WIDE + hosts + PORT + _text(contact.machine)
+    relays = ARRAY + sum(ARRAY + _text(via.relay) + 2 * NARROW for via in contact.via)
+    addresses = ARRAY + sum(ARRAY + _text(host) + PORT for host, _ in contact.more_addresses)
+    who = ARRAY + _text(contact.node_id) + WIDE + hosts + PORT + _text(contact.machine) + relays + addresses
     return STATEMENT + who + 2 * NARROW + _bytes(alive.record_hash) + _bytes(alive.certificate) + SIGNATURE
 
 

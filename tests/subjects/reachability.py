@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from tests.subjects.membership import MembershipMesh, MembershipProcess, MembershipSubject
 from zmesh.base.config import MembershipSettings
-from zmesh.base.records import Contact, MemberEventKind, RelayAddress, relays_of
+from zmesh.base.records import Contact, MemberEventKind, RelayAddress
 from zmesh.registry.protocol.handshake import MAX_HINTS, DialBack, PathReport, RelayQuestion
 from zmesh.registry.protocol.messages import (
     MembershipEffect,
@@ -157,7 +157,7 @@ class RelayingProcess(MembershipProcess):
 
         def rank(contact: Contact) -> tuple[bool, ...]:
             name = contact.node_id
-            return name in silent, name not in connected, name in self.mesh.declining, bool(relays_of(contact))
+            return name in silent, name not in connected, name in self.mesh.declining, bool(contact.via)
 
         direct = [each for each in others if each.node_id not in self.routes]
         return sorted(direct if any(each.node_id in connected for each in direct) else others, key=rank)
@@ -194,7 +194,7 @@ class RelayingProcess(MembershipProcess):
     def _dial(self, contact: Contact) -> None:
         """A handshake at the node's own address and through its relays. The old route stays if all fail."""
         node_id = contact.node_id
-        for relay in ("", *(via.relay for via in relays_of(contact))):
+        for relay in ("", *(via.relay for via in contact.via)):
             if self.mesh.works(self.node_id, node_id, relay):
                 self.routes.pop(node_id, None)
                 if relay:
@@ -237,7 +237,7 @@ class RelayingProcess(MembershipProcess):
             for relay in sorted(self.tunnels):
                 self._report_tunnel(relay)
             members = self.machine.view.members
-            candidates = [each for each in self._relays("") if not relays_of(each)]
+            candidates = [each for each in self._relays("") if not each.via]
             self._do(self.selector.reconcile(now, members if len(members) > 1 else (), candidates))
 
     # -- ``PathSearch`` ------------------------------------------------------------------------------------------------
@@ -327,8 +327,7 @@ class RelayingProcess(MembershipProcess):
         self._do(self.selector.tunnel_changed(self.host.now, relay, is_up=is_up, is_busy=is_busy, failure=""))
 
     def _announce(self, via: tuple[RelayAddress, ...]) -> None:
-        hosts = (self.host.address, *(f"via..{each.serial}.{each.offset}.{each.relay}" for each in via))
-        contact = replace(self.machine.own.contact, hosts=hosts)
+        contact = replace(self.machine.own.contact, via=via)
         self.perform_all(self.machine.restate(self.host.now, contact=contact))
         if via:
             self.perform_all(self.machine.propose_through(self.host.now, via[-1].relay))

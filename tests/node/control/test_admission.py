@@ -400,7 +400,13 @@ def test_a_member_that_sends_nonsense_is_reported_by_name(pair: tuple[Node, Node
     identity = mesh.identity("x")
     answer_to(hello_of(identity, a), identity, a)
     with client(identity, a.identity.curve_public, a.port + 1) as dealer:
-        for frame in (b"", b"\x02", b"\x01\x90", os.urandom(500), encode_handshake(Rejection("no", "why"))):
+        for frame in (
+            b"",
+            bytes([PROTOCOL_VERSION]),
+            b"\x01\x90",
+            os.urandom(500),
+            encode_handshake(Rejection("no", "why")),
+        ):
             dealer.send(frame)
         dealer.send_multipart([b"\x02", b"\x02"])
         wait_for(lambda: sum(a.plane.statistics().incidents.values()) >= 6, "all are counted")

@@ -15,7 +15,7 @@ from perf.harness.servers import free_port
 from tests.node.control.mesh import Mesh, no_more_files
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.base.records import AccusationReason, Alive, Contact
+from zmesh.base.records import AccusationReason, Alive, Contact, RelayAddress
 from zmesh.node.control import membership
 from zmesh.node.control.admission import AllowList
 from zmesh.node.control.connections import ControlLinks, Reactor
@@ -114,7 +114,7 @@ def test_a_node_with_a_route_that_states_other_addresses_is_dialled_at_once(look
 @pytest.mark.parametrize("is_used", [False, True])
 def test_a_member_that_takes_a_relay_is_dialled_only_by_nodes_that_use_it(looking: Looking, is_used: bool) -> None:
     looking.routes.find_if_cheap(PLAIN, is_used=is_used)
-    relayed = replace(PLAIN, hosts=(*PLAIN.hosts, "via..1.8.server"))
+    relayed = replace(PLAIN, via=(RelayAddress("server", 8, 1),))
     looking.routes.find_if_cheap(relayed, is_used=is_used)
     assert looking.met == ([relayed] if is_used else [])
     assert (looking.links.route_of("b") is not None) == is_used

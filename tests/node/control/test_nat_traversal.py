@@ -21,7 +21,7 @@ from tests.node.control.mesh import (
     wait_until_heard,
 )
 from zmesh.base.model import now_ms
-from zmesh.base.records import NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of, relays_of
+from zmesh.base.records import Alive, NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of
 from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
@@ -77,17 +77,13 @@ def wait_for_finding(node, other, is_expected):
     wait_for(is_found, f"{other.name} has dialled back")
 
 
-def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
-    hosts = tuple(f"10.0.0.{n}" for n in range(16))
-    via = (RelayAddress("desk/a..b", 8, 3), RelayAddress("server", 7, 4))
-    record = NodeRecord("laptop", 1, 1, b"", "m", hosts, 7650, 7651, 7652, 7653, via=via)
-    assert len(contact_of(record).hosts) == 16
-    assert relays_of(contact_of(record)) == list(via)
-    contact = contact_of(replace(record, hosts=hosts[:1], more_addresses=(("fd00::1", 17650),)))
-    assert addresses_of(contact) == [(hosts[0], 7650), ("fd00::1", 17650)]
-    for host in contact.hosts[1:]:
-        with pytest.raises(UnicodeError):
-            host.encode("idna")  # as ``getaddrinfo`` does first
+def test_contact_carries_relays_and_forwarded_ports_under_its_signature():
+    record = NodeRecord("laptop", 1, 1, b"", "m", ("10.0.0.1",), 7650, 7651, 7652, 7653)
+    relayed = replace(record, via=(RelayAddress("desk/2", 8, 3),))
+    forwarded = replace(record, more_addresses=(("fd00::1", 17650),))
+    assert contact_of(relayed).via == relayed.via
+    assert addresses_of(contact_of(forwarded)) == [("10.0.0.1", 7650), ("fd00::1", 17650)]
+    assert len({Alive(contact_of(each), 0, 1, b"", b"").payload() for each in (record, relayed, forwarded)}) == 3
 
 
 def test_nodes_that_can_dial_each_other_start_no_relay(start):

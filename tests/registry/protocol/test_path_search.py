@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from zmesh.base.records import Contact
+from zmesh.base.records import Contact, RelayAddress
 from zmesh.registry.protocol.path_search import CheckPath, OfferPath, PathSearch, Redial, SendReport, Symptom
 
 
-def contact(name, *more_hosts):
-    return Contact(name, 1, ("10.0.0.1", *more_hosts), 7650, name)
+def contact(name, *via):
+    return Contact(name, 1, ("10.0.0.1",), 7650, name, via)
 
 
 class Caller:
@@ -142,7 +142,7 @@ def test_a_dead_member_is_not_reported_as_unreachable():
 
 def test_the_relays_of_a_member_are_tried_before_it_is_told():
     caller = Caller("server")
-    caller.members["lamp"] = contact("lamp", "via..1.8.server")
+    caller.members["lamp"] = contact("lamp", RelayAddress("server", 8, 1))
     caller.suspect()
     caller.wait(3)
     assert (caller.times(Redial), caller.times(SendReport)) == ([1], [2.5])

@@ -4,7 +4,7 @@ For the control thread. docs/design/21-relays.md explains it, and ``nat_traversa
 
 A *contact* has a node's name and addresses, of which ``introduction_port`` is its first port. A *check* is a trial
 connection to those addresses. In a node's record, ``relay_part`` says whether the node offers to be a relay, and
-``via`` lists the relays through which it is reached. ``relays_of`` returns that list for a contact.
+``via`` lists the relays through which it is reached.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
+from zmesh.base.records import Contact, NodeRecord, RelayPart
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
@@ -143,14 +143,14 @@ class DialBackService:
         last = self._failures.get(contact.node_id, _LastDialFailure(incarnation=0, reason=""))
         if last.incarnation == contact.incarnation:  # A failure from before a restart does not count.
             failure = last.reason
-        elif relays_of(contact):
+        elif contact.via:
             failure = "according to that node's own report"
         else:
             return ""
 
         own = self._membership.record
         first_port = contact.introduction_port
-        relays = [via.relay for via in relays_of(contact) if via.relay != own.node_id]
+        relays = [via.relay for via in contact.via if via.relay != own.node_id]
         if relays:
             remedy = (
                 f"this node cannot connect through its relay {relays[0]}: make all ten ports of that node reachable "
@@ -190,7 +190,7 @@ class DialBackService:
         """
         members = self._membership.view.members
         own = self._membership.record
-        used = [via.relay for via in (*relays_of(contact), *own.via)]
+        used = [via.relay for via in (*contact.via, *own.via)]
         offered = (record.node_id for record in relaying(self._membership))
         for node_id in dict.fromkeys(itertools.chain(used, offered)):
             route = self._links.route_of(node_id)
@@ -234,7 +234,7 @@ class DirectPathFinder:
         """Start a search for each relayed member that has none, and continue the searches that are due."""
         members = self._membership.view.members
         for node_id in self._links.relayed - self._searches.keys():
-            if node_id in members and relays_of(members[node_id].contact):
+            if node_id in members and members[node_id].contact.via:
                 self._searches[node_id] = _DirectSearch(next_check_at=now)
 
         for node_id, search in list(self._searches.items()):
@@ -243,7 +243,7 @@ class DirectPathFinder:
             route = self._links.route_of(node_id)
             member = members.get(node_id)
             is_direct = route is not None and not route.path.relay
-            if member is None or not relays_of(member.contact) or is_direct:
+            if member is None or not member.contact.via or is_direct:
                 del self._searches[node_id]
                 continue
             if self._lateness.defers("retry"):
@@ -255,7 +255,7 @@ class DirectPathFinder:
 
     def connect_if_reached(self, contact: Contact, result: DialResult) -> None:
         """If a check has reached a node that lists relays, start a real connection to the address that answered."""
-        if result.address is not None and relays_of(contact):
+        if result.address is not None and contact.via:
             self._handshakes.dial(*result.address, persistent=False)
 
     def try_start_route_check(self, contact: Contact) -> bool:

@@ -39,7 +39,6 @@ from zmesh.base.records import (
     MemberEventKind,
     NodeRecord,
     contact_of,
-    relays_of,
 )
 from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.errors import MessageTooLarge, ProtocolViolation
@@ -415,7 +414,7 @@ class MembershipDriver:
         route = self._links.route_of(node_id)
         member = self.machine.view.members.get(node_id)
         is_relayed = route is not None and route.path.relay
-        if is_relayed and member is not None and len(relays_of(member.contact)) > 1:
+        if is_relayed and member is not None and len(member.contact.via) > 1:
             self._routes.find_again(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
@@ -626,7 +625,7 @@ class MembershipDriver:
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         if tried is None or reason not in (NO_ANSWER, OWN_ADDRESS) or self._is_failure_outdated(node_id, tried):
             return
-        if reason == OWN_ADDRESS or relays_of(tried):
+        if reason == OWN_ADDRESS or tried.via:
             # Allow a grace period, in which the node can find a relay or reconnect to the one that it has.
             self.suspect_unreachable(tried)
         else:
@@ -682,7 +681,8 @@ class MembershipDriver:
         member = self.machine.view.members.get(node_id)
         if member is not None and node_id != self.record.node_id:
             # In a wide mesh, all nodes would redial a dead member at once. So redial only if another address may work.
-            may_have_other_route = len(member.contact.hosts) > 1 and not is_slow
+            has_alternatives = len(member.contact.hosts) > 1 or not member.contact.has_only_hosts
+            may_have_other_route = has_alternatives and not is_slow
             if self.machine.view.is_small_mesh or may_have_other_route:
                 self._routes.find_again(member.contact)
         self._listener.suspect_path(node_id, Symptom.SILENT)

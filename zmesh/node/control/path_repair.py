@@ -22,7 +22,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import now_ms
 from zmesh.base.process.open_files import is_near_file_limit
-from zmesh.base.records import Contact, NodeRecord, RelayPart, addresses_of, contact_of, relays_of
+from zmesh.base.records import Contact, NodeRecord, RelayPart, addresses_of, contact_of
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
@@ -249,7 +249,7 @@ class PathRepair:
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
-        target_relays = relays_of(target) if target else ()
+        target_relays = target.via if target else ()
         relays = {via.relay for via in (*own.via, *target_relays)}
 
         def rank(record: NodeRecord) -> tuple[bool, ...]:
@@ -328,7 +328,7 @@ class PathRepair:
     def _explain(self, contact: Contact, failure: str) -> str:
         node_id = contact.node_id
         first_port = contact.introduction_port
-        if relays := relays_of(contact):
+        if relays := contact.via:
             cause = f"nor through its relay {relays[0].relay}: open all ten ports of the relay's machine"
         else:
             cause = "and there is no relay that both can reach: start such a node without --no-relay"

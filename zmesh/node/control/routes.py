@@ -167,7 +167,7 @@ class PeerRoutes:
 
     def _try_guessed_route(self, to: Contact) -> bool:
         """Route to a node at the address where another node of its machine answered. Returns whether that was done."""
-        host = self._working_hosts.get((to.machine, to.hosts))
+        host = self._working_hosts.get((to.machine, to.hosts)) if to.has_only_hosts else None
         admitted = self.allowed.by_name(self.key_of(to))
         last = self._last_handshakes.get(to.node_id)
         was_handshake_requested = last is not None and last.contact == to
@@ -231,9 +231,7 @@ class PeerRoutes:
 
     def _remember_working_host(self, contact: Contact, host: str) -> None:
         """Remember where a node has answered, as the guess for the other nodes of its machine."""
-        # ``contact_of`` encodes relays and mapped ports as hosts that contain "..". Those apply to only one node.
-        has_own_addresses = any(".." in listed for listed in contact.hosts)
-        if contact.machine and not has_own_addresses:
+        if contact.machine and contact.has_only_hosts:
             self._working_hosts.put((contact.machine, contact.hosts), host)
 
     def _route_to_keep(self, key: str, new: ControlAddress) -> ControlAddress | None:
@@ -339,4 +337,4 @@ def _is_rival_key(key: str, node_id: str) -> bool:
 
 def _has_one_address(contact: Contact) -> bool:
     """Whether the contact itself gives the route: one host, which is an IP address and not a name."""
-    return len(contact.hosts) == 1 and is_numeric(contact.hosts[0])
+    return contact.has_only_hosts and len(contact.hosts) == 1 and is_numeric(contact.hosts[0])

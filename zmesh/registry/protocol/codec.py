@@ -1,7 +1,7 @@
 """Encoding of the control plane's messages: records, membership and handshakes.
 
 The messages, with their fields and limits, are defined in ``messages.py``, ``handshake.py`` and
-``zmesh/base/records.py``. This module has the versions, the limits on sizes, and the checks that involve several
+``zmesh/base/records.py``. This module has the limits on sizes, and the checks that involve several
 fields. The specifications have golden vectors: docs/spec/02 and 06.
 
 A *record* here is a node's description of itself and its agents. An *introduction* is the request of a handshake, and
@@ -28,14 +28,13 @@ from zmesh.base.records import (
     NodeRecord,
     Unsigned,
 )
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
 from zmesh.registry.protocol.handshake import HandshakeMessage
 from zmesh.registry.protocol.messages import MembershipMessage, ViewUpdate
 
-RECORD_VERSION: Final = 1
-CONTROL_VERSION: Final = 2
-# Handshake frames negotiate the version of all others, so their own version should never change.
-HANDSHAKE_VERSION: Final = 1
+# Nodes compare their protocol versions in a handshake, so the first byte of its frames is the same in every release.
+HANDSHAKE_MARKER: Final = 1
 # The answer to a handshake has room for 8,192 rulings of about 800 bytes each.
 MAX_ANSWER_BYTES: Final = 8 * 1024 * 1024
 
@@ -44,7 +43,7 @@ _M = TypeVar("_M")
 
 
 class _FrameCodec(Generic[_M]):
-    """Frames of a version byte and one MessagePack array. Fields that a later version appends are ignored."""
+    """Frames of a version byte and one MessagePack array."""
 
     def __init__(self, version: int, max_bytes: int, message_type: Any) -> None:
         self._version = bytes([version])
@@ -78,7 +77,7 @@ class _FrameCodec(Generic[_M]):
 
 # -- records of nodes: docs/spec/02-control-plane.md, section 4 --------------------------------------------------------
 
-_records = _FrameCodec[NodeRecord](RECORD_VERSION, MAX_RECORD_BYTES, NodeRecord)
+_records = _FrameCodec[NodeRecord](PROTOCOL_VERSION, MAX_RECORD_BYTES, NodeRecord)
 _agent_decoder = msgspec.msgpack.Decoder(AgentRecord)
 
 
@@ -126,7 +125,7 @@ class _ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
 
 # The decoder's type is the union ``MembershipMessage``, with ``_ViewUpdate`` in the place of ``ViewUpdate``.
 _received = (_ViewUpdate if kind is ViewUpdate else kind for kind in get_args(MembershipMessage))
-_membership = _FrameCodec[Any](CONTROL_VERSION, MAX_MEMBERSHIP_BYTES, functools.reduce(operator.or_, _received))
+_membership = _FrameCodec[Any](PROTOCOL_VERSION, MAX_MEMBERSHIP_BYTES, functools.reduce(operator.or_, _received))
 _decode_alive = msgspec.msgpack.Decoder(Alive).decode
 remembered_alive = lru_cache(maxsize=MAX_REMEMBERED)(_decode_alive)
 remembered_record = lru_cache(maxsize=MAX_REMEMBERED)(decode_record)
@@ -161,10 +160,8 @@ def _known_alive(raw: msgspec.Raw) -> Alive:
 
 # -- handshakes: docs/spec/02-control-plane.md, section 2 --------------------------------------------------------------
 
-_introductions = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_INTRODUCTION_BYTES, HandshakeMessage)
-
-
-_answers = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_ANSWER_BYTES, HandshakeMessage)
+_introductions = _FrameCodec[HandshakeMessage](HANDSHAKE_MARKER, MAX_INTRODUCTION_BYTES, HandshakeMessage)
+_answers = _FrameCodec[HandshakeMessage](HANDSHAKE_MARKER, MAX_ANSWER_BYTES, HandshakeMessage)
 
 
 def encode_handshake(message: HandshakeMessage) -> bytes:

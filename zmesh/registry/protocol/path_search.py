@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.records import Contact, relays_of
+from zmesh.base.records import Contact
 
 MAX_SEARCHES: Final = 256
 # At most this many checks run at once, so that the loss of many members causes no burst of handshakes.
@@ -226,7 +226,7 @@ class PathSearch:
             search.first_failed_at = now
         search.failure = failure
         search.step = _Step.REDIALLING
-        if not relays_of(search.contact):
+        if not search.contact.via:
             # There is no relay to try, so the report is due at once.
             search.due = now
             return []

@@ -16,6 +16,7 @@ from tests.registry.protocol.wire.test_control_vectors import FRAMES
 from tests.registry.protocol.wire.test_control_vectors import RECORD as RECORD_NAME
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES
 from zmesh.base.records import MAX_RECORD_BYTES, AgentRecord, Contact, NodeRecord
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
 from zmesh.registry.protocol.codec import (
     check_agent,
@@ -27,6 +28,7 @@ from zmesh.registry.protocol.codec import (
 from zmesh.registry.protocol.handshake import HandshakeRequest, Rejection
 
 RECORD = NodeRecord("desk", 5, 1, b"c", "m", ("10.0.0.5",), 7650, 7651, 7652, 7653)
+VERSION = bytes([PROTOCOL_VERSION])
 Decoder = Callable[[bytes], object]
 
 
@@ -40,8 +42,8 @@ def violation(decode: Decoder, data: bytes) -> str:
     return caught.value.reason
 
 
-def frame(*fields: Any) -> bytes:
-    return b"\x01" + bytes(msgpack.packb(fields))
+def frame(*fields: Any, first: bytes = b"\x01") -> bytes:
+    return first + bytes(msgpack.packb(fields))
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -58,39 +60,17 @@ def test_trailing_bytes(name: str) -> None:
         assert violation(decoder_of(name), FRAMES[name] + tail) == "malformed_frame"
 
 
-@pytest.mark.parametrize("name", FRAMES)
-def test_fields_that_a_later_version_appends_are_skipped(name: str) -> None:
+@pytest.mark.parametrize("name", ["introduction-request", "rejection-version"])
+def test_fields_that_another_version_appends_do_not_hide_a_mismatch(name: str) -> None:
     fields = msgpack.unpackb(FRAMES[name][1:])
-    decode = decoder_of(name)
-    assert decode(frame(*fields, 17, {"new": [1, 2]})) == decode(FRAMES[name])
-
-
-def test_an_agent_of_a_node_that_knows_no_health_checks_is_healthy() -> None:
-    fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
-    fields[10] = [agent[:3] for agent in fields[10]]
-    assert [agent.healthy for agent in decode_record(frame(*fields)).agents] == [True, True]
-
-
-def test_an_agent_of_a_node_that_knows_no_weights_and_no_queues_has_the_least_of_both() -> None:
-    fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
-    fields[10] = [agent[:4] for agent in fields[10]]
-    record = decode_record(frame(*fields[:15]))
-    assert [(agent.weight, agent.queues) for agent in record.agents] == [(1, ()), (1, ())]
-    assert record.zone == ""
+    assert decode_handshake(frame(*fields, 17, {"new": [1, 2]})) == decode_handshake(FRAMES[name])
 
 
 @pytest.mark.parametrize("more", [[0], [1 << 16], [1, [["", "queue"]]], [1, [["group"]]], [1, [["group", "q", "r"]]]])
 def test_a_weight_or_a_queue_that_cannot_be_is_refused(more: list[Any]) -> None:
     fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
     fields[10][0][4:] = more
-    assert violation(decode_record, frame(*fields)) == "malformed_frame"
-
-
-def test_fields_that_a_later_version_appends_to_an_agent_are_skipped() -> None:
-    """As a node that knows no health checks does with what this one sends."""
-    fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
-    fields[10] = [[*agent, "new"] for agent in fields[10]]
-    assert decode_record(frame(*fields)) == decode_record(FRAMES[RECORD_NAME])
+    assert violation(decode_record, frame(*fields, first=VERSION)) == "malformed_frame"
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -117,6 +97,7 @@ def test_garbage(data: bytes) -> None:
     for decode in (decode_record, decode_handshake):
         decode_or_violation(decode, data)
         decode_or_violation(decode, b"\x01" + data)
+        decode_or_violation(decode, VERSION + data)
 
 
 @given(st.sampled_from(sorted(FRAMES)), st.randoms(use_true_random=False))
@@ -132,24 +113,25 @@ def test_every_other_version_is_refused() -> None:
     for version in range(256):
         if version != 1:
             assert violation(decode_handshake, bytes([version]) + FRAMES["introduction-request"][1:]) == "wrong_version"
+        if version != PROTOCOL_VERSION:
             assert violation(decode_record, bytes([version]) + FRAMES[RECORD_NAME][1:]) == "wrong_version"
 
 
 def test_what_is_something_else() -> None:
-    assert violation(decode_record, FRAMES["introduction-request"]) == "malformed_frame"
-    assert violation(decode_handshake, FRAMES[RECORD_NAME]) == "malformed_frame"
+    assert violation(decode_record, VERSION + FRAMES["introduction-request"][1:]) == "malformed_frame"
+    assert violation(decode_handshake, b"\x01" + FRAMES[RECORD_NAME][1:]) == "malformed_frame"
     assert violation(decode_handshake, frame(99, 1)) == "malformed_frame"
 
 
 def test_nesting_does_not_end_the_process() -> None:
-    for decode in (decode_record, decode_handshake):
-        assert violation(decode, b"\x01" + b"\x91" * 16_000) == "malformed_frame"
+    for decode, first in ((decode_record, VERSION), (decode_handshake, b"\x01")):
+        assert violation(decode, first + b"\x91" * 16_000) == "malformed_frame"
     nested = FRAMES[RECORD_NAME][:-1] + b"\x91" * 100_000 + b"\xc0"
     assert violation(decode_record, nested) == "malformed_frame"
 
 
 def test_oversize_frames_are_neither_read_nor_made() -> None:
-    assert violation(decode_record, b"\x01" + bytes(MAX_RECORD_BYTES)) == "oversize_frame"
+    assert violation(decode_record, VERSION + bytes(MAX_RECORD_BYTES)) == "oversize_frame"
     assert violation(decode_handshake, b"\x01" + bytes(MAX_INTRODUCTION_BYTES)) == "oversize_frame"
     agents = tuple(AgentRecord(number, (), {"text": "x" * 60_000}) for number in range(200))
     with pytest.raises(MessageTooLarge, match="exceeds the limit"):

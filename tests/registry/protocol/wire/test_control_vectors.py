@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.wire.vectors import accepted
 from zmesh.base.records import Contact
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.registry.protocol.codec import decode_handshake, decode_record, encode_handshake, encode_record
 from zmesh.registry.protocol.handshake import Enrol, HandshakeRequest, Welcome
 
@@ -27,9 +28,9 @@ def test_every_kind_has_a_vector() -> None:
 @pytest.mark.parametrize("name", VECTORS)
 def test_a_plain_library_reads_and_makes_it(name: str) -> None:
     frame, meaning = VECTORS[name]
-    assert frame[0] == 1
+    first = bytes([PROTOCOL_VERSION if name == RECORD else 1])
     assert msgpack.unpackb(frame[1:]) == meaning
-    assert b"\x01" + msgpack.packb(meaning) == frame
+    assert first + msgpack.packb(meaning) == frame
 
 
 @pytest.mark.parametrize("name", FRAMES)

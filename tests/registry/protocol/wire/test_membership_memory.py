@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from zmesh.base.records import Alive, Contact
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.registry.protocol import codec as control
 from zmesh.registry.protocol.codec import MAX_REMEMBERED, MAX_REMEMBERED_BYTES, decode_membership, encode_membership
@@ -20,7 +21,9 @@ def _nothing_is_remembered() -> None:
 
 
 def body_with(*statements: bytes) -> bytes:
-    return b"\x02" + msgspec.msgpack.encode([40, 0, 7, [msgspec.Raw(statement) for statement in statements], []])
+    return bytes([PROTOCOL_VERSION]) + msgspec.msgpack.encode(
+        [40, 0, 7, [msgspec.Raw(statement) for statement in statements], []]
+    )
 
 
 def statement(*more: object) -> bytes:

@@ -10,12 +10,14 @@ import pytest
 
 from tests.support.wire.vectors import accepted
 from zmesh.base.records import MAX_LOAD, MAX_LOADS, Alive, Contact, Removal
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.registry.protocol.codec import decode_membership, encode_membership
 from zmesh.registry.protocol.messages import Heartbeat, ViewUpdate
 from zmesh.registry.protocol.view import ViewStore
 
 SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "06-membership.md").read_text(encoding="utf-8")
+VERSION = bytes([PROTOCOL_VERSION])
 VECTORS = accepted("06-membership")
 FRAMES = {name: data for name, (data, _) in VECTORS.items()}
 
@@ -29,7 +31,7 @@ def test_every_kind_has_a_vector() -> None:
 def test_a_plain_library_reads_and_makes_it(name: str) -> None:
     frame, meaning = VECTORS[name]
     assert msgpack.unpackb(frame[1:]) == meaning
-    assert b"\x02" + msgpack.packb(meaning) == frame
+    assert VERSION + msgpack.packb(meaning) == frame
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -61,14 +63,14 @@ def test_what_the_codec_reads_is_what_the_page_means() -> None:
 def test_pause_of_more_than_three_heartbeats_is_refused() -> None:
     fields = msgpack.unpackb(FRAMES["pause"][1:])
     with pytest.raises(ProtocolViolation):
-        decode_membership(b"\x02" + msgpack.packb([*fields[:-1], 4]))
+        decode_membership(VERSION + msgpack.packb([*fields[:-1], 4]))
 
 
 @pytest.mark.parametrize("loads", [[[1, 2]] * (MAX_LOADS + 1), [[1, MAX_LOAD + 1]], [[1]], [[-1, 1]], [[1, -1]]])
 def test_loads_that_cannot_be_are_refused(loads: list[list[int]]) -> None:
     fields = msgpack.unpackb(FRAMES["heartbeat"][1:])
     with pytest.raises(ProtocolViolation):
-        decode_membership(b"\x02" + msgpack.packb([*fields[:5], loads]))
+        decode_membership(VERSION + msgpack.packb([*fields[:5], loads]))
 
 
 def test_a_version_that_is_not_spoken_is_refused() -> None:

@@ -22,7 +22,7 @@ from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import endpoint_of, timeout_scale_of
 from zmesh.base.incidents import MAX_SOURCES, IncidentKind
 from zmesh.base.model import now_ms
-from zmesh.base.records import Contact, addresses_of, relays_of
+from zmesh.base.records import Contact, addresses_of
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.context import ControlContext
@@ -152,7 +152,7 @@ class HandshakeClient:
     def introduce(self, contact: Contact) -> None:
         """Connect to this node at all its addresses, or through all its relays."""
         addresses = addresses_of(contact)
-        relays = relays_of(contact)
+        relays = contact.via
         if contact.machine and contact.machine == self._membership.record.machine:
             addresses.insert(0, (LOOPBACK, contact.introduction_port))
         elif relays:
