@@ -17,7 +17,7 @@ import sys
 import textwrap
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import zmesh
 import zmesh.tools.admin.authority
@@ -165,9 +165,6 @@ def _show(console: Console, report: Report) -> None:
         raise NoSuchMessage(report.lines[0])
 
 
-Subparsers: TypeAlias = "argparse._SubParsersAction[Parser]"
-
-
 def shell_parser() -> Parser:
     """Create the parser for the command line of ``zmesh``."""
     parser = Parser(prog="zmesh", usage="zmesh [OPTION...] COMMAND ...", description=_overview(), epilog=_EPILOG)
@@ -176,7 +173,7 @@ def shell_parser() -> Parser:
         prog="zmesh", dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
     )
     # A command such as "jobs list" is in the group "jobs". Commands of one word are in the group "".
-    groups: dict[str, Subparsers] = {"": first}
+    groups = {"": first}
     for command in listed_commands().values():
         if not command.in_shell:
             continue
@@ -188,7 +185,7 @@ def shell_parser() -> Parser:
         command.add_arguments(added)
         # The "state" commands have a switch --strong of their own, so leave out the setting with that name.
         settings = [each for each in CLIENT_SETTINGS if (group, each.key) != ("state", "strong")]
-        add_flags(added.add_argument_group("options for all commands"), settings)
+        add_flags(added, settings, title="options for all commands")
         added.set_defaults(chosen=command)
     return parser
 

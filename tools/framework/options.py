@@ -13,13 +13,13 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
-from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -218,94 +218,105 @@ DEFAULTS = {"jobs": "list"}
 class Parser(argparse.ArgumentParser):
     """An argparse parser that raises ``ConfigurationError`` for invalid arguments, instead of exiting.
 
-    Its errors also say what the user has probably meant. argparse has no public hooks for that, so this class uses some
-    of its private attributes, and recognizes its messages by their text. Each command has a parser of its own, whose
-    ``prog`` is the command line up to there, such as "zmesh jobs".
+    For an unknown command or argument, the error also says what the user has probably meant. All other errors are
+    argparse's own. Each command has a parser of its own, whose ``prog`` is the command line up to there, such as
+    "zmesh jobs".
     """
 
     def __init__(self, **keywords: Any) -> None:
         # Forbid abbreviated flags: a script that uses one could break when a later release adds a similar flag.
         super().__init__(allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **keywords)
-        # The arguments that are being parsed are kept for error messages.
-        self._words: list[str] = []
+        # argparse does not list a parser's arguments, so ``add_flags`` and ``Argument.add_to`` record them here.
+        self.declared: list[argparse.Action] = []
+        self._commands: argparse.Action | None = None
         if self.add_help:
             self.add_argument("--version", action="version", version=f"zmesh-agents {__version__}")
 
-    def error(self, message: str) -> Any:
-        """Raise argparse's message as a ``ConfigurationError``, corrected where a leading dash has misled it."""
-        # argparse mistakes a positional argument such as "-x" for an option, and then reports a missing argument.
-        # Report "-x" as unknown instead, which is more helpful.
-        if "arguments are required" in message:
-            for word in self._words:
-                if word == "--":
-                    break
-                self._refuse_unknown_option(word)
-        # In the same way, argparse mistakes the value in "--key -x" for an option.
-        for option, value in pairwise(self._words):
-            if message == f"argument {option}: expected one argument" and value.startswith("-"):
-                message += f"; write a value that begins with - as {option}={value}"
-        self._fail(message)
+    def add_subparsers(self, **keywords: Any) -> Any:
+        """Add the argument that selects a command."""
+        self._commands = super().add_subparsers(**keywords)
+        return self._commands
 
-    def _fail(self, message: str) -> NoReturn:
+    def error(self, message: str) -> NoReturn:
+        """Raise the message as a ``ConfigurationError``."""
         advice = f" ('{self.prog} --help' lists all)" if self.add_help else ""
         raise ConfigurationError(f"{message}{advice}")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse the arguments. Unlike argparse, reject an unknown argument, and suggest a correction."""
-        args = self._with_default_command(args)
-        self._words = list(args or ())
-        # Report an unknown leading option here, because argparse would say that the command is missing.
-        if self._subparsers is not None and args and args[0].startswith("-"):
-            self._refuse_unknown_option(args[0])
-        arguments, unknown = super().parse_known_args(args, namespace)
+        words = self._with_default_command(sys.argv[1:] if args is None else list(args))
+        if self._commands is not None and words:
+            self._check_first_word(words[0], list(self._commands.choices or ()))
+        arguments, unknown = super().parse_known_args(words, namespace)
         # argparse stops filling a positional list at the first option, and treats the words after that as unknown.
         list_action = self._positional_list()
         if list_action is not None:
             while unknown and not unknown[0].startswith("-"):
-                value = self._get_value_or_fail(list_action, unknown.pop(0))
+                value = self._convert(list_action, unknown.pop(0))
                 setattr(arguments, list_action.dest, [*getattr(arguments, list_action.dest), value])
         if unknown:
             self._refuse_unknown_option(unknown[0])
             self.error(f"unknown argument {unknown[0]!r}{self._positional_hint(unknown[0])}")
         return arguments, unknown
 
-    def _with_default_command(self, args: Any) -> Any:
+    def _with_default_command(self, words: list[str]) -> list[str]:
         """Insert the group's default command if none is named: ``jobs --count 5`` means ``jobs list --count 5``."""
         default_command = DEFAULTS.get(self.prog.removeprefix("zmesh "))
         if default_command is None:
-            return args
-        names_command = bool(args) and not args[0].startswith("-")
-        asks_for_help = bool(args) and args[0] in ("-h", "--help")
-        return args if names_command or asks_for_help else [default_command, *args]
+            return words
+        names_command = bool(words) and not words[0].startswith("-")
+        asks_for_help = bool(words) and words[0] in ("-h", "--help")
+        return words if names_command or asks_for_help else [default_command, *words]
+
+    def _check_first_word(self, word: str, commands: list[str]) -> None:
+        """Raise ``ConfigurationError``, with a hint, unless the word is one of the commands or a known option."""
+        if word.startswith("-"):
+            self._refuse_unknown_option(word)
+        elif word not in commands:
+            self.error(f"unknown command {word!r}{self._command_hint(word, commands)}")
+
+    def _command_hint(self, word: str, commands: list[str]) -> str:
+        if word in _FOREIGN_COMMANDS and self.prog == "zmesh":
+            return f"; use '{_FOREIGN_COMMANDS[word]}' instead"
+        # ``admit`` is named explicitly, because it is missing from ``COMMANDS`` until ``node_prompt.py`` is imported.
+        if word in (*COMMANDS, "admit") and self.prog == "zmesh":
+            return f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
+        # This case is a shell-only command that was typed at the node's prompt.
+        if f"{self.prog} {word}" in COMMANDS:
+            return f": run 'zmesh {self.prog} {word}' in a shell"
+        return nearest(word, commands)
 
     def _positional_list(self) -> argparse.Action | None:
         """The command's positional argument that takes any number of words, if it has one."""
-        return next((action for action in self._actions if action.nargs == "*" and not action.option_strings), None)
+        return next((action for action in self.declared if action.nargs == "*" and not action.option_strings), None)
 
-    def _get_value_or_fail(self, action: argparse.Action, word: str) -> Any:
+    def _convert(self, action: argparse.Action, word: str) -> Any:
         try:
-            return self._get_value(action, word)
-        except argparse.ArgumentError as error:
-            return self.error(str(error))
+            return action.type(word) if callable(action.type) else word
+        except argparse.ArgumentTypeError as error:
+            self.error(f"argument {action.metavar}: {error}")
 
     def _refuse_unknown_option(self, argument: str) -> None:
         """Raise ``ConfigurationError``, with a hint, if the argument is an option that this parser does not have."""
         flag = argument.partition("=")[0]
-        if not flag.startswith("-") or flag == "-" or flag in self._option_string_actions:
+        known = [name for action in self.declared for name in action.option_strings]
+        if self.add_help:
+            known += ["-h", "--help", "--version"]
+        if not flag.startswith("-") or flag == "-" or flag in known:
             return
         if flag in [setting.flag for setting in ALL_SETTINGS]:
             other_program = "zmesh" if self.prog == NODE_PROGRAM else NODE_PROGRAM
             advice = f"; it is an option of '{other_program}'"
         else:
             # ``nearest`` returns "; did you mean ...?", or lists all known words if none is close.
-            advice = nearest(flag, self._option_string_actions)
+            advice = nearest(flag, known)
             if "did you mean" not in advice and self._takes_free_text():
                 advice = ": put -- before an argument that starts with -"
-        self._fail(f"unknown argument {flag!r}{advice}")
+        self.error(f"unknown argument {flag!r}{advice}")
 
     def _takes_free_text(self) -> bool:
         """Whether the command has an argument for arbitrary text, which may contain spaces or begin with a dash."""
-        return any(action.metavar in ("TEXT", "VALUE") for action in self._actions)
+        return any(action.metavar in ("TEXT", "VALUE") for action in self.declared)
 
     def _positional_hint(self, word: str) -> str:
         """Return the hint for an unexpected positional argument."""
@@ -314,53 +325,35 @@ class Parser(argparse.ArgumentParser):
             if word == "join" or is_join_string:
                 return f": to join a mesh, write '{NODE_PROGRAM} --join STRING'"
             return f": run commands with 'zmesh', or at the prompt of '{NODE_PROGRAM}'"
-        general = {"help", "version", *(setting.key for setting in ALL_SETTINGS)}
-        options = [action for action in self._actions if action.option_strings and action.dest not in general]
+        general = {setting.key for setting in ALL_SETTINGS}
+        options = [action for action in self.declared if action.option_strings and action.dest not in general]
         own = [option.option_strings[0] for option in options]
         advice = [f"options are {', '.join(own)}"] if own else []
         if self._takes_free_text():
             advice.insert(0, "quote arguments that contain spaces")
         return f"; {', and '.join(advice)}" if advice else f": '{self.prog}' takes only options"
 
-    def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Override argparse's check of choices, in order to give a hint for an unknown command."""
-        if action.choices is None or value in action.choices:
-            return
-        if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
-            advice = f"; use '{_FOREIGN_COMMANDS[value]}' instead"
-        # ``admit`` is named explicitly, because it is missing from ``COMMANDS`` until ``node_prompt.py`` is imported.
-        elif value in (*COMMANDS, "admit") and self.prog == "zmesh":
-            advice = f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
-        # This case is a shell-only command that was typed at the node's prompt.
-        elif f"{self.prog} {value}" in COMMANDS:
-            advice = f": run 'zmesh {self.prog} {value}' in a shell"
-        else:
-            advice = nearest(value, list(action.choices))
-        raise argparse.ArgumentError(action, f"invalid choice: {value!r}{advice}")
 
+def add_flags(parser: Parser, settings: Sequence[Setting], *, title: str = "") -> None:
+    """Add a flag for each setting. The help text also shows the setting's environment variable and config file key.
 
-def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
-    """Add a flag for each setting. The help text also shows the setting's environment variable and config file key."""
+    With a ``title``, the help lists these flags in a section of their own.
+    """
+    section = parser.add_argument_group(title) if title else parser
     for setting in settings:
         sources = f"{setting.variable}, {setting.key}" if setting.in_file else setting.variable
-        described = f"{setting.help} [{sources}]"
+        options: dict[str, Any]
         if setting.kind is ValueKind.SWITCH:
-            parser.add_argument(
-                setting.flag,
-                dest=setting.key,
-                action=argparse.BooleanOptionalAction,
-                default=argparse.SUPPRESS,
-                help=described,
-            )
-            continue
-        parser.add_argument(
-            setting.flag,
-            dest=setting.key,
-            action="append" if setting.kind is ValueKind.LIST else "store",
-            metavar=setting.metavar or "|".join(setting.choices) or setting.key.upper(),
-            default=argparse.SUPPRESS,
-            help=described,
+            options = {"action": argparse.BooleanOptionalAction}
+        else:
+            options = {
+                "action": "append" if setting.kind is ValueKind.LIST else "store",
+                "metavar": setting.metavar or "|".join(setting.choices) or setting.key.upper(),
+            }
+        action = section.add_argument(
+            setting.flag, dest=setting.key, default=argparse.SUPPRESS, help=f"{setting.help} [{sources}]", **options
         )
+        parser.declared.append(action)
 
 
 # -- declaring arguments and commands ----------------------------------------------------------------------------------
@@ -376,6 +369,12 @@ def check_utf_8(text: str) -> str:
             f"character {error.start + 1} of {shown!r:.200} is not valid UTF-8: set your terminal or program to UTF-8"
         ) from None
     return text
+
+
+class _ArgumentGroup(Protocol):
+    """A group of a parser's arguments. argparse has no public name for its class."""
+
+    def add_argument(self, name: str, /, **options: Any) -> argparse.Action: ...
 
 
 class Argument(msgspec.Struct, frozen=True):
@@ -414,8 +413,8 @@ class Argument(msgspec.Struct, frozen=True):
         text = f"{self.metavar}..." if self.is_list else self.metavar
         return f"[{text}]" if self.is_optional else text
 
-    def add_to(self, parser: argparse._ActionsContainer) -> None:
-        """Add the argument to an argparse parser."""
+    def add_to(self, parser: Parser, group: _ArgumentGroup | None = None) -> None:
+        """Add the argument to a parser, or to one of its groups."""
         given = dict(self.options)
         # An argument without a metavar, such as a switch, is not converted by ``parse``.
         if self.metavar:
@@ -423,7 +422,8 @@ class Argument(msgspec.Struct, frozen=True):
         # Commands mark an optional positional argument with ``required=False``, because argparse mishandles nargs="?"
         # after an option. ``add_argument`` rejects ``required`` for a positional argument, so set it on the action.
         is_required = given.pop("required", None)
-        action = parser.add_argument(self.name, help=self.help, **given)
+        action = (group or parser).add_argument(self.name, help=self.help, **given)
+        parser.declared.append(action)
         if is_required is not None:
             action.required = is_required
 
@@ -503,7 +503,7 @@ class Command(msgspec.Struct, frozen=True):
             if isinstance(each, tuple):
                 exclusive = parser.add_mutually_exclusive_group()
                 for one in each:
-                    one.add_to(exclusive)
+                    one.add_to(parser, exclusive)
             else:
                 each.add_to(parser)
 

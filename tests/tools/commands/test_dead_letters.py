@@ -384,7 +384,7 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
         ("replay 0", "'0' is not a positive integer"),
         ("replay", "specify which dead letters to replay"),
         ("replay 1 --all", "specify which dead letters to replay"),
-        ("lst", "invalid choice: 'lst'"),
+        ("lst", "unknown command 'lst'; did you mean 'list'?"),
     ],
 )
 def test_nonsense_is_refused(arguments: str, told: str, tmp_path: Path) -> None:

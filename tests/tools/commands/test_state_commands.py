@@ -163,7 +163,7 @@ def test_the_prompt_has_the_same_commands(node: tuple[Path, NodeHere]) -> None:
     assert desk.type("state get nothing")["error"] == "NoSuchKey"
     for line, told in {
         "state": "usage: state COMMAND (",
-        "state gt": "argument get|put|delete|list|watch|siblings|counter: invalid choice: 'gt'",
+        "state gt": "unknown command 'gt'; did you mean 'get'?",
         "state get": "the following arguments are required: KEY",
         "state put note it's": "unclosed quotation mark",
         "state watch": "run 'zmesh state watch' in a shell",
