@@ -190,11 +190,8 @@ class ControlPlaneApi(Protocol):
     def refresh_rulings(self) -> None:
         """Check this machine's files for new rulings, such as revocations, and announce those rulings to the mesh."""
 
-    def rulings_digest(self, node_id: str) -> int:
-        """Return a digest of the rulings, such as revocations, that a node knows.
-
-        Peers report their digests in heartbeats. The result is 0 for a peer that sends no heartbeats to this node.
-        """
+    def rulings_digest(self) -> int:
+        """Return a digest of the rulings, such as revocations, that this node enforces."""
 
     def admitted_certificate_of(self, node_id: str) -> bytes:
         """Return the certificate with which a node may connect now, or b"". The registry can lag behind it."""

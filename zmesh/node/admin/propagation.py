@@ -167,7 +167,7 @@ class PropagationCheck:
             async with asyncio.timeout(wait_s):
                 while not self._registry.table.is_gone(name):
                     report = await self._report_of(record)
-                    if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
+                    if report is not None and report.digest == self._control.rulings_digest():
                         # The node has the rulings in force. They must be on its disk too.
                         if report.stored == report.digest:
                             return None
@@ -267,7 +267,7 @@ class PropagationCheck:
     async def _own_report(self) -> RulingsReport:
         # Read the digest before the await. During the await, the event loop handles the pending notices, so these
         # rulings are in force by the time they are reported.
-        digest = self._control.rulings_digest(self._runtime.node_id)
+        digest = self._control.rulings_digest()
         stored = await in_thread(self._stored_digest)
         cannot_store = any(problem.kind == IncidentKind.RULINGS_NOT_STORED for problem in self._problems())
         return RulingsReport(request_id=0, digest=digest, stored=stored, cannot_store=cannot_store or not stored)

@@ -712,10 +712,6 @@ class Membership:
         """When to call ``handle_timeout``; None after ``leave``."""
         return None if self.has_left else self._due
 
-    def rulings_of(self, node_id: str) -> int:
-        """The digest of rulings in a neighbour's last heartbeat; 0 if there was none."""
-        return self._rulings.digests.get(node_id, 0)
-
 
 REMOVAL_NOTICE_INTERVAL_S: Final = 1.0
 

@@ -119,8 +119,6 @@ class NodePolicy(Struct, frozen=True):
     """The node's name."""
     number: int = 0
     """The number of the policy that the node enforces, or 0 if it has none or does not respond."""
-    enforces: bool = True
-    """Always true."""
     refusals: tuple[Refusal, ...] = ()
     """What the node has refused under this policy, most frequent first. Only administrators see the entries."""
     differs: bool = False

@@ -418,9 +418,8 @@ class SimulatedControl:
     def admitted_certificate_of(self, node_id: str) -> bytes:
         return b"" if self._process.revocation_of(node_id) else self._process.rulings.certificate_of(node_id)
 
-    def rulings_digest(self, node_id: str) -> int:
-        process = self._process
-        return process.rulings.digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+    def rulings_digest(self) -> int:
+        return self._process.rulings.known_digest
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """Ask the membership protocol to check whether a member is still alive."""
