@@ -100,7 +100,7 @@ class PublisherProcess(Process):
 
     def __init__(self, host: Host, subscribers: Sequence[str]) -> None:
         super().__init__(host)
-        self._paths = SubscriberPaths(WINDOW_BYTES, LAG_LIMIT_S, away=(), reporting=subscribers)
+        self._paths = SubscriberPaths(WINDOW_BYTES, LAG_LIMIT_S, away=())
         self.machine = self.machine_class(WINDOW_BYTES, paths=self._paths)
         self.is_user_active = True
         self.channels: dict[str, Stream] = {}

@@ -39,11 +39,11 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     clear: bool = False
     """Instead of publishing the events, clear the retained values of their keys."""
     classes: str = ""
-    """The names of the classes in the topic's type (``class_names.py``). A node of version 0.6 ignores them."""
+    """The names of the classes in the topic's type (``class_names.py``)."""
     reader: int = 0
     """The agent id of the publishing subscriber, if it reads this topic or is in a queue group, and otherwise 0.
 
-    The node needs it to keep the subscriber from waiting for itself. A node before version 0.9 ignores it.
+    The node needs it to keep the subscriber from waiting for itself.
     """
     wait: bool = True
     """Whether publishing waits for slow subscribers. It is true for a durable event, which is never dropped."""
@@ -162,14 +162,14 @@ class EventBatch(Struct, omit_defaults=True):
     is_on_own_node: bool = False
     """In the first batch: whether the node runs in the client's own process. It is never true over a socket."""
     agent_id: int = 0
-    """In the first batch: the id of the subscription's agent. A node of version 0.6 leaves it at 0."""
+    """In the first batch: the id of the subscription's agent."""
     sources: list[tuple[int, str, int, str]] = []
-    """Where the events came from, in their order. A node of version 0.6 leaves this empty.
+    """Where the events came from, in their order.
 
     Each entry describes a run of consecutive events, as (count, publisher, time of publication, class names).
     """
     was_forbidden: bool = False
-    """Whether the access policy caused the ``missed`` events. A node of version 0.6 never sets this."""
+    """Whether the access policy caused the ``missed`` events."""
 
 
 class EventRejection(Struct):

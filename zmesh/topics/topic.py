@@ -492,9 +492,9 @@ class Subscription(Generic[T]):
 
     def _accept_batch(self, batch: EventBatch) -> None:
         """Queue each event of a batch with its source, and note what the batch says about the subscription."""
-        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
+        # A source describes a run of events, and begins with their count.
         sources = []
-        for source in batch.sources or [(len(batch.events), "", 0, "")]:
+        for source in batch.sources:
             event_count, *_ = source
             sources += [source] * event_count
         self._events.extend(zip(batch.events, sources, strict=True))
@@ -526,7 +526,7 @@ class Subscription(Generic[T]):
     def _record_undecodable(self, topic: str, durable_id: str, error: Exception) -> None:
         self.undecodable += 1
         kind = name_of(self._reader.type.annotation)
-        if durable_id and self._agent_id:
+        if durable_id:
             reason = f"cannot decode an event of {topic!r} as {kind}: {error}"
             self._rejection = EventRejection(self._agent_id, durable_id, reason)
         # Logging at powers of two keeps a wrong publisher from flooding the log.

@@ -97,16 +97,16 @@ async def test_an_agent_that_rejoins_waits_only_for_its_new_record(mesh):
 
 
 @simulated
-async def test_an_agent_that_rejoins_trusts_an_older_publisher_only_when_its_leaving_has_spread(mesh):
+async def test_an_agent_that_rejoins_trusts_an_outdated_record_only_if_its_leaving_has_spread(mesh):
     _, shop, packer = await three_nodes(mesh)
     agent = await join_group(packer, got := [])
     unicast = node_of(shop).agent_manager.groups.unicast
 
-    def confirm_as_0_7(node_id, query, _body):
+    def confirm_by_outdated_record(node_id, query, _body):
         if node_of(shop).registry.queues_of(query.group):
-            unicast.send_control(node_id, QueueConfirmation(query.group, query.queue))
+            unicast.send_control(node_id, QueueConfirmation(query.group, query.queue, version=1))
 
-    unicast.register(QueueQuery, confirm_as_0_7)
+    unicast.register(QueueQuery, confirm_by_outdated_record)
     for pause_s, is_slow in [(0, True), (2, False), (0.5, True)]:
         await agent.leave_group("orders")
         await asyncio.sleep(pause_s)
@@ -138,17 +138,6 @@ async def test_a_new_queue_group_gets_the_first_event_of_a_node_that_has_never_p
     late = await mesh.node("late")
     await asyncio.sleep(12)
     await serve(late, got := [])
-    await assert_arrives_once(shop, got)
-
-
-@simulated
-async def test_a_new_queue_group_gets_the_first_event_of_an_older_publisher(mesh):
-    packer = await mesh.node("packer")
-    shop = await mesh.older_node("shop")
-    node_of(shop).agent_manager.groups.unicast.register(QueueQuery, lambda *_: pytest.fail("it cannot decode this"))
-    await asyncio.sleep(3)
-    await shop.topic("orders", int).publish(-1)
-    await serve(packer, got := [])
     await assert_arrives_once(shop, got)
 
 

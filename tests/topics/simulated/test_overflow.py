@@ -245,22 +245,6 @@ async def test_a_subscriber_that_blocks_can_publish_to_its_own_topic(mesh):
     await mesh.until(lambda: got == list(range(100)), 10)
 
 
-@pytest.mark.parametrize("overflow", [Overflow.BLOCK, Overflow.DROP_OLDEST, None])
-@directed
-async def test_a_subscriber_warns_once_of_a_publisher_that_is_too_old(mesh, caplog, overflow):
-    old, idle, new, b = await nodes(mesh, "oinb")
-    for node in (old, idle):
-        await node.call(node_of(node.network).own_record.change, protocol_revision=9)
-    await asyncio.sleep(2)
-    reader = await Reader().as_function(b, overflow=overflow)
-    await asyncio.gather(Writer(old, 5).done, Writer(new, 5).done)
-    await mesh.until(lambda: len(reader.got) == 10, 1)
-    warnings = [message for message in caplog.messages if "too old" in message]
-    expected = f"group 'rows.0': the publisher on o is too old for overflow={overflow}"
-    assert [warning.partition(",")[0] for warning in warnings] == ([expected] if overflow else [])
-    assert choices_at(old).by_node == {}
-
-
 # -- the policy --------------------------------------------------------------------------------------------------------
 
 

@@ -635,29 +635,6 @@ async def test_values_stay_in_memory_if_no_node_may_store_state(mesh):
     assert node_of(a).problems() == node_of(b).problems() == []
 
 
-@directed
-async def test_publisher_waits_with_its_writes_while_a_released_node_is_a_member(mesh):
-    a = await mesh.node("a")
-    old = await mesh.node("old")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=0)
-    await asyncio.sleep(3)
-    await a.call(a.network.topic("level").publish, 1, retain=True)
-    assert await a.call(retained, a.network, "level") == [1]
-    assert inspect_node(a.network).state.keys == ()
-    await old.leave()
-    await mesh.until(lambda: inspect_node(a.network).state.keys, 5.0)
-
-
-@directed
-async def test_released_client_does_not_hold_up_writes(mesh):
-    a = await mesh.node("a")
-    old = await mesh.node("old", client=True)
-    await old.call(node_of(old.network).own_record.change, protocol_revision=0)
-    await asyncio.sleep(3)
-    await a.call(a.network.topic("level").publish, 1, retain=True)
-    await mesh.until(lambda: inspect_node(a.network).state.keys, 5.0)
-
-
 @pytest.mark.slow
 @simulated
 async def test_topics_beyond_the_limit_of_the_memory_are_evicted_only_if_the_store_has_them(mesh):

@@ -120,6 +120,6 @@ def report_retained_topics(incidents: IncidentLog, source: str, topics: int, lim
     reason = (
         f"the retained values of {topics:,} topics exist only in this node's memory, and beyond {limit:,} it refuses "
         "new retained topics: use keys instead of topics, or clear old values. Typed topics have no such limit if "
-        "their values fit into the store, a node may store shared state, and no member runs version 0.6 or earlier"
+        "their values fit into the store, and a node may store shared state"
     )
     incidents.begin(IncidentKind.RETAINED_LIMIT, source=source, reason=reason)

@@ -641,8 +641,8 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
     from_agent: WireAgentId
     key: str
     payload: bytes
-    encoding: Encoding = Encoding.BYTES
-    classes: _TraceText = ""  # This names the Python classes of a typed event.
+    encoding: Encoding
+    classes: _TraceText  # This names the Python classes of a typed event.
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):

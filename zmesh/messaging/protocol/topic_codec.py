@@ -71,9 +71,9 @@ class LatestMessage(Struct, array_like=True, frozen=True, gc=False):
     number: _Number
     timestamp: _Timestamp
     payload: bytes
-    is_retained: bool = False
-    trace: TraceHeaders | None = None
-    encoding: Encoding = Encoding.BYTES
+    is_retained: bool
+    trace: TraceHeaders | None
+    encoding: Encoding
 
 
 class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -191,8 +191,8 @@ class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
 
     group: _Group
     queue: _Group
-    # The version of the node's record that lists the member. Nodes before 0.8 omit it.
-    version: _Number = 0
+    # The version of the node's record that lists the member.
+    version: _Number
 
 
 class ThrottleRequest(Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -207,8 +207,8 @@ class ThrottleRequest(Struct, array_like=True, frozen=True, gc=False, tag=12):
     subscriber: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
     backlog_bytes: _Number
     allowance_bytes: _Number | None
-    # The agent has reached its limit of memory, so the throttle holds even without a grant. Nodes of 0.9 ignore this.
-    is_full: bool = False
+    # The agent has reached its limit of memory, so the throttle holds even without a grant.
+    is_full: bool
 
 
 class ThrottleGrant(Struct, array_like=True, frozen=True, gc=False, tag=13):
@@ -232,10 +232,10 @@ class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
 
     group: _Group | None
     backlog_bytes: _Number | None
-    # This describes the subscriber with the largest backlog, for a warning. Nodes of 0.9 omit it.
-    slowest: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)] = ""
-    # A member of one of the group's queue groups keeps up. Nodes of 0.9 omit this too.
-    has_fast_queue: bool = False
+    # This describes the subscriber with the largest backlog, for a warning. It is empty if there is none.
+    slowest: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
+    # A member of one of the group's queue groups keeps up.
+    has_fast_queue: bool
 
 
 class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):
@@ -260,8 +260,8 @@ class WaitReport(Struct, array_like=True, frozen=True, tag=18):
 
     agent_id: _AgentId
     awaited: list[AgentLocation]
-    # Some call of the agent waits for these agents, even if it is not known to block the agent. Added in version 0.10.
-    receivers: tuple[AgentLocation, ...] = ()
+    # Some call of the agent waits for these agents, even if it is not known to block the agent.
+    receivers: tuple[AgentLocation, ...]
 
 
 class WaitingChoice(enum.IntEnum):

@@ -306,16 +306,3 @@ async def test_a_conflating_member_continues_after_asking_a_publisher_that_had_d
 def test_subscriptions_get_every_message_while_the_mesh_grows_and_shrinks(monkeypatch, seed):
     near_size(monkeypatch, 5)
     assert_holds(SubscriptionsSubject, seed)
-
-
-# -- older nodes, which list no subscriptions. tests/released has real ones. -------------------------------------------
-
-
-@simulated
-async def test_the_first_publication_waits_for_an_older_node_that_declined_when_the_mesh_became_wide(mesh):
-    depot = await mesh.node("depot")
-    await mesh.older_node("old")
-    await asyncio.sleep(1)
-    await mesh.node("third")
-    await asyncio.sleep(1)
-    assert list(node_of(depot).agent_manager.groups.publisher.announcement.awaited) == ["old"]

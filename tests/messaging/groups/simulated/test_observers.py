@@ -2,7 +2,6 @@
 
 import asyncio
 
-import msgspec
 import pytest
 
 import zmesh
@@ -13,7 +12,6 @@ from tests.support.real_meshes import give_up_peer, near_size, node_of
 from zmesh import Encoding, MessagePriority
 from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.frontend.topics import list_topics, observing
-from zmesh.node import own_record
 from zmesh.testing import Rule
 
 PICTURE = bytes(200_000)
@@ -106,13 +104,8 @@ async def test_a_slow_link_skips_pictures_at_the_publisher_and_counts_them(mesh,
     assert b.statistics.bytes_received < 70 * len(PICTURE)
 
 
-@pytest.mark.parametrize("is_earlier_version", [False, True])
 @simulated
-async def test_a_blocked_reader_skips_old_messages_but_none_that_are_sent_to_it(mesh, monkeypatch, is_earlier_version):
-    def replace(record, **changes):
-        return msgspec.structs.replace(record, **changes | {"supports_observers": not is_earlier_version})
-
-    monkeypatch.setattr(own_record, "replace", replace)
+async def test_a_blocked_reader_skips_old_messages_but_none_that_are_sent_to_it(mesh):
     a, b = await mesh.pair()
     camera = await a.register_agent(1)
     a.retain("camera")
@@ -133,7 +126,7 @@ async def test_a_blocked_reader_skips_old_messages_but_none_that_are_sent_to_it(
     assert [each for each in watcher.payloads if each != PICTURE] == [b"retained", b"direct", b"last"]
     assert {each.group for each in watcher.missed} == {"camera", None}
     _, unreached = await topics_of(b)
-    assert [each.cause for each in unreached] == (["earlier_version"] if is_earlier_version else [])
+    assert not unreached
 
 
 @simulated

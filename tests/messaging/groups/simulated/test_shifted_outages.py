@@ -66,15 +66,10 @@ class ShiftedOutage:
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(40))
-@pytest.mark.parametrize("revision", [9, None])
 @directed
-async def test_an_outage_loses_only_expired_events(mesh, revision, seed):
-    # The subscriber lags before it is declared dead. Nothing is then kept for a node of revision 9.
+async def test_an_outage_loses_only_expired_events(mesh, seed):
+    # The subscriber lags before it is declared dead.
     a, _, got = await listening(mesh, preset="wan")
-    b = mesh.nodes[1]
-    if revision is not None:
-        await b.call(node_of(b.network).own_record.change, protocol_revision=revision)
-        await asyncio.sleep(1)
     topic = await a.call(a.network.topic, "readings", bytes)
     outage = ShiftedOutage(mesh, seed, count=80)
     ttl_s = outage.rng.uniform(1, 7)

@@ -301,19 +301,6 @@ async def test_a_slow_subscriber_beside_a_queue_group_sets_the_pace_at_eight_win
     assert reader.got == list(range(300))
 
 
-@directed
-async def test_a_queue_group_on_an_earlier_version_does_not_count_as_faster(mesh):
-    a, b, old = await nodes(mesh, "abc")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
-    reader = await Reader().as_function(b)
-    await Reader(0).as_function(old, "shipping")
-    await Writer(a, 200, pause_s=0.05).done
-    assert (200 - len(reader.got)) * ROW_BYTES < 3 * WINDOW
-    reader.seconds = 0
-    await finished(reader)
-    assert reader.got == list(range(200))
-
-
 @pytest.mark.parametrize("seconds", [SLOW_S, 1000])
 @directed
 async def test_a_queue_group_that_is_behind_does_not_count_as_faster(mesh, seconds):
@@ -367,16 +354,6 @@ async def test_subscribers_that_drop_by_choice_or_have_stopped_do_not_count_as_f
     await finished(reader)
     assert reader.got == list(range(120))
     assert b.incidents("lagging_agent") == []
-
-
-@directed
-async def test_a_subscriber_on_an_earlier_version_counts_as_faster(mesh):
-    a, b, old = await nodes(mesh, "abc")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
-    await Reader().as_function(b)
-    await Reader(0).as_agent(old, overflow=Overflow.DROP_OLDEST)
-    await asyncio.sleep(1)
-    await asyncio.wait_for(Writer(a).done, 6)
 
 
 @pytest.mark.parametrize("members", [3, pytest.param(34, marks=pytest.mark.slow)])
@@ -529,6 +506,6 @@ def test_three_rounds_of_a_survey_reach_all_of_90_nodes():
     names = [f"n{number}" for number in range(90)]
     survey = BacklogSurvey()
     for _ in range(2):
-        rounds = [survey.begin_round(names, can_answer=names, busy=()) for _ in range(3)]
+        rounds = [survey.begin_round(names, busy=()) for _ in range(3)]
         assert [len(asked) for asked in rounds] == [32, 32, 32]
         assert set().union(*rounds) == set(names)

@@ -7,6 +7,7 @@ import pytest
 from tests.messaging.groups.simulated.test_throttles import Reader, Writer, directed, nodes
 from tests.support.real_meshes import node_of
 from zmesh import Overflow
+from zmesh.messaging.protocol.topic_codec import BacklogQuery
 
 
 def held_back(caplog):
@@ -44,12 +45,11 @@ async def test_the_warning_names_the_slowest_of_several_subscribers(mesh, caplog
 
 
 @directed
-async def test_the_warning_names_the_node_of_a_subscriber_on_an_earlier_version(mesh, caplog):
-    a, old = await nodes(mesh, "ab")
-    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
-    await Reader(0.05).as_function(old)
-    await asyncio.sleep(1)
-    await Writer(a, 300).done
+async def test_the_warning_names_the_node_if_it_does_not_name_its_subscriber(mesh, caplog):
+    a, b = await nodes(mesh, "ab")
+    node_of(b.network).agent_manager.groups.unicast.register(BacklogQuery, lambda *_: None)
+    await Reader(0.05).as_function(b)
+    await Writer(a, 600).done
     (warning,) = held_back(caplog)
     assert "a subscriber on node b" in warning
 

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import pytest
 
 from zmesh.messaging.protocol.kept_frames import HeldFrame
-from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherSignal, SendRepair, SubscriberLagging
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_HELD_FRAMES, TopicPublisher
 
 WINDOW = 1000
 
 
-def new_publisher(away: Collection[str] = ()) -> TopicPublisher:
-    paths = SubscriberPaths(WINDOW, LAG_LIMIT_S, away, reporting=("a", "b", "stopped", "well", "dead"))
-    return TopicPublisher(WINDOW, away=away, paths=paths)
-
-
 @pytest.fixture
 def publisher() -> TopicPublisher:
-    return new_publisher()
+    return TopicPublisher(WINDOW)
 
 
 def publish(publisher: TopicPublisher, count: int = 1, data: bytes = b"frame", now: float = 0.0) -> None:
@@ -156,7 +148,7 @@ def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames
 
 
 def test_a_subscriber_in_an_outage_gets_the_history_again_if_only_the_gone_signal_has_arrived() -> None:
-    publisher = new_publisher(away=["a"])
+    publisher = TopicPublisher(WINDOW, away=["a"])
     publisher.subscribe(0.0, "a")
     publish(publisher)
     history = [HeldFrame(2 + number, 1, bytes([number]), 0.0) for number in range(100)]
@@ -253,7 +245,7 @@ def test_a_lagging_subscriber_does_not_stop_publishing(publisher: TopicPublisher
 
 def test_a_subscriber_is_not_waited_for_once_it_is_away() -> None:
     away: list[str] = []
-    publisher = new_publisher(away=away)
+    publisher = TopicPublisher(WINDOW, away=away)
     publisher.subscribe(0.0, "dead")
     publish(publisher, 1, bytes(WINDOW))
     assert (publisher.room_bytes, publisher.acked) == (0, 1)

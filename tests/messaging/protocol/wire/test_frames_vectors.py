@@ -14,7 +14,6 @@ import pytest
 
 from tests.support.wire.sent import frame_as_sent, topic_frame_as_sent
 from tests.support.wire.vectors import accepted, refused
-from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     aged,
@@ -27,7 +26,7 @@ from zmesh.messaging.protocol.frames import (
     encode_retained,
     split_interleaved,
 )
-from zmesh.messaging.protocol.topic_codec import ConflatedRound, decode_unicast
+from zmesh.messaging.protocol.topic_codec import decode_unicast
 
 ONLY_OTHERS_SEND = {"short", "longer"}
 
@@ -129,17 +128,11 @@ def test_a_published_part_is_its_topic_and_a_topic_frame(name: str) -> None:
         assert encode(frame) == body
 
 
-def with_default_encoding(meaning: list[Any], *later_fields: Any) -> list[Any]:
-    """The vectors of pages and rounds are from version 0.5.0, whose messages have no encoding."""
-    return [*meaning[:5], [[*message, Encoding.BYTES, *later_fields] for message in meaning[5]], *meaning[6:]]
-
-
 def test_a_retained_part_is_its_name_and_a_page() -> None:
     data, (name, meaning) = RETAINED
     body = data.removeprefix(name)
     assert msgpack.unpackb(body) == meaning
     page = decode_retained(body)
-    meaning = with_default_encoding(meaning, "")
     assert msgspec.to_builtins(page, builtin_types=[bytes]) == meaning
     assert encode_retained(b"glab\0", page) == name + msgpack.packb(meaning)
 
@@ -147,11 +140,7 @@ def test_a_retained_part_is_its_name_and_a_page() -> None:
 def test_unicast_messages_are_read_and_made_as_the_page_says() -> None:
     for data, meaning in accepted("05-broadcast", of="parcel").values():
         assert msgpack.packb(meaning) == data
-        message = decode_unicast(data)
-        expected = with_default_encoding(meaning) if isinstance(message, ConflatedRound) else meaning
-        if meaning == [11, "jobs", "q"]:  # Version 0.7 has omitted the record's version.
-            expected = [*meaning, 0]
-        assert encode(message) == msgpack.packb(expected)
+        assert encode(decode_unicast(data)) == data
     for data, reason in refused("05-broadcast", of="parcel").values():
         with pytest.raises(ProtocolViolation) as refusal:
             decode_unicast(data)

@@ -17,5 +17,5 @@ returns.
 - ``catch_up``: asks a publisher for the messages since a subscription began.
 - ``absences``: keeps a node's subscriptions and frames through an outage that has ended its session.
 - ``new_queues``: lets a node's first member of a queue group wait until the publishers know it.
-- ``announcement``: how a publisher finds its subscribers in a small mesh, and among nodes older than version 0.7.
+- ``announcement``: how a publisher finds its subscribers in a small mesh.
 """
