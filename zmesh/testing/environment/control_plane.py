@@ -419,7 +419,7 @@ class SimulatedControl:
         return b"" if self._process.revocation_of(node_id) else self._process.rulings.certificate_of(node_id)
 
     def rulings_digest(self) -> int:
-        return self._process.rulings.known_digest
+        return self._process.rulings.digest
 
     def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """Ask the membership protocol to check whether a member is still alive."""
