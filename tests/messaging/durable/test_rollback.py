@@ -97,14 +97,14 @@ async def test_new_numbers_wait_for_room_on_the_disk(mesh):
 @directed
 async def test_a_receiver_whose_rows_have_no_producer_ids_shows_the_rollback_by_its_last_number(mesh, monkeypatch):
     receive = inbox.DurableInbox.receive
-    monkeypatch.setattr(
-        inbox.DurableInbox,
-        "receive",
-        lambda self, node, batch, *others: receive(
-            self, node, replace(batch, options=[replace(each, producer_id=UNKNOWN) for each in batch.options]), *others
-        ),
-    )
-    a, _ = await forget_a_batch(mesh, worker := Worker())
+
+    def receive_without_producers(self, node, batch, *others):
+        options = [replace(each, producer_id=UNKNOWN) for each in batch.options]
+        receive(self, node, replace(batch, options=options), *others)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(inbox.DurableInbox, "receive", receive_without_producers)
+        a, _ = await forget_a_batch(mesh, worker := Worker())
     sender = await Sender.on(a)
     await sender.knows(9)
     await sender.handled(*await sender.together(9, numbers(3)))
