@@ -65,7 +65,7 @@ from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.zeromq.session import MajordomoSession
 from zmesh.node.clients.messages import ClientHello, Request, frame
 from zmesh.node.clients.server import ClientConnection, ClientServer
-from zmesh.security import Tokens
+from zmesh.security.tokens import Tokens
 from zmesh.testing import Conditions, Delay, Place, Simulation, direct
 from zmesh.topics.backend import PublishOptions
 from zmesh.topics.topic import Topic
