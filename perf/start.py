@@ -168,7 +168,8 @@ zmesh.run(main(int(sys.argv[1])))
 """
 # Each job gets the files of the first node, and names the previous job as the holder of its state.
 OLD_JOBS = """
-import json, pathlib, shutil, sys, time, zmesh.security
+import json, pathlib, shutil, sys, time, zmesh
+from zmesh.security.keystore import Keystore
 
 async def main(count, kind):
     async with zmesh.AgentNetwork() as network:
@@ -176,7 +177,7 @@ async def main(count, kind):
         if kind == "spent journals":
             await network.dead_letters()  # This creates the journal.
         holder = network.node_id
-        keystore = zmesh.security.Keystore(network.config.home, network.config.mesh_name)
+        keystore = Keystore(network.config.home, network.config.mesh_name)
     files = list(keystore.state_files()[holder].weak.parent.glob("*.sqlite"))
     for number in range(count):
         claim = keystore.claim(f"job-{number}", client=False, now_ms=time.time_ns() // 10**6)

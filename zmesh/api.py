@@ -24,7 +24,7 @@ from zmesh.base.model import (
     NodeStatus,
     Overflow,
 )
-from zmesh.base.process.loop import event_loop_name, run
+from zmesh.base.process.loop import run
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
@@ -65,9 +65,8 @@ from zmesh.errors import (
 )
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.idempotency import once
-from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.messaging.durable.tables import DeadLetter
-from zmesh.messaging.explain import Explanation, NodeAccount, why_in_journal
+from zmesh.messaging.explain import Explanation, NodeAccount
 from zmesh.messaging.groups.retention import Retention
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import resumable
@@ -327,7 +326,6 @@ __all__ = [
     "StoreFull",
     "StoreRecovery",
     "StoreUsage",
-    "StoredDeadLetters",
     "Stream",
     "StrongMember",
     "StrongStatus",
@@ -348,7 +346,6 @@ __all__ = [
     "back_up_state",
     "back_up_strong_state",
     "connect",
-    "event_loop_name",
     "function",
     "http_status",
     "lifespan",
@@ -362,6 +359,5 @@ __all__ = [
     "step_transport",
     "subscriber",
     "unpack",
-    "why_in_journal",
     "without_deadline",
 ]

@@ -13,8 +13,9 @@ BUILT_IN_TYPES = {kind.__name__: kind for kind in (bool, bytes, float, int, str)
 def exported_from(module: str) -> Callable[[Exported], Exported]:
     """Set ``__module__`` to the public module, such as ``"zmesh"``. Put it above all other decorators.
 
-    Pickles, tracebacks and ``repr`` then use the public name, so the definition can move without breaking a pickle.
-    The types of a class's fields must be defined above the class.
+    Job histories store ``__module__`` in step identities, snapshots and recorded errors, and tracebacks show it. With
+    the public name there, the definition can move to another file. The types of a class's fields must be defined above
+    the class.
     """
 
     def decorate(exported: Exported) -> Exported:

@@ -44,6 +44,8 @@ try:
 except ModuleNotFoundError:
     raise ConfigurationError(f"metrics need prometheus_client; {install_advice('metrics')}") from None
 
+__all__ = ["MeshCollector"]
+
 # A scrape from another thread waits this long for the event loop. Prometheus gives up after 10 s.
 LOOP_TIMEOUT_S: Final = 5.0
 # If the Raft store does not answer within this time, the scrape omits the job counts.

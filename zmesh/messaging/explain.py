@@ -123,7 +123,6 @@ async def _ask_node(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: st
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be queried: {error}")
 
 
-@exported_from("zmesh")
 def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | None:
     """The account of a durable message in the journal of a stopped node; None if it has none. Blocks on the disk.
 

@@ -26,21 +26,13 @@ from zmesh.base.model import now_ms
 from zmesh.base.system import try_lock
 from zmesh.errors import InvitationError, KeystoreError
 from zmesh.node.control.handshake.enrolment import RevokedKeys, enrol, renew
-from zmesh.security import (
-    CertificateRefused,
-    Enrolment,
-    Identity,
-    IdentityLock,
-    Invitation,
-    Keystore,
-    NodeKeys,
-    Verifier,
-    parse_join_string,
-)
-from zmesh.security.crypto.certificates import decode_chain, is_ephemeral
+from zmesh.security.ca.enrolment import Enrolment, Invitation, parse_join_string
+from zmesh.security.crypto.certificates import Identity, Verifier, decode_chain, is_ephemeral
+from zmesh.security.crypto.keys import NodeKeys
 from zmesh.security.founding import create_mesh_if_needed
-from zmesh.security.node_identities import StoredNode
-from zmesh.security.protocol.chains import show_span
+from zmesh.security.keystore import Keystore
+from zmesh.security.node_identities import IdentityLock, StoredNode
+from zmesh.security.protocol.chains import CertificateRefused, show_span
 
 logger = logging.getLogger("zmesh.zeromq.planes")
 

@@ -19,7 +19,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import (
     KEY,
     KEY_BYTES,
@@ -41,7 +40,6 @@ from zmesh.security.auditing.log import DIRECTORY, AuditFiles, LineBox
 from zmesh.security.crypto.keys import write_private
 
 
-@exported_from("zmesh.security")
 class EncryptedFiles(Struct, frozen=True):
     """The files that were encrypted. ``remaining`` has those that could not be, each with the reason."""
 

@@ -29,7 +29,6 @@ from msgspec import Struct
 
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
-from zmesh.base.public import exported_from
 from zmesh.base.system import lock_file, open_private, remove_file, unlock_file
 from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import ConfigurationError, KeystoreError
@@ -113,7 +112,6 @@ class NameUse(Enum):
     BORROWED = auto()
 
 
-@exported_from("zmesh.security")
 class RunningNode(Struct, frozen=True):
     """A node that is running on this machine, as listed by ``Keystore.running``."""
 
@@ -131,12 +129,11 @@ class RunningNode(Struct, frozen=True):
     """The protocol version of the node's process, or 0 if the node has not stored one."""
 
     def describe_mismatch(self, own: str) -> str:
-        """Internal. Explain that this node runs another version than ``own``, such as "this client"."""
+        """Explain that this node runs another version than ``own``, such as "this client"."""
         node = f"the node {self.node_id!r} on this machine (process {self.pid})"
         return describe_mismatch(node, self.protocol_version, own)
 
 
-@exported_from("zmesh.security")
 class StateFiles(NamedTuple):
     """The paths of a node's shared state files, whether or not the files exist."""
 
@@ -151,7 +148,6 @@ class StateFiles(NamedTuple):
         return cls(directory / "state.sqlite", directory / "strong.sqlite")
 
 
-@exported_from("zmesh.security")
 class IdentityLock:
     """Reserves a node identity for this process, until ``release`` is called or the process ends.
 
@@ -161,7 +157,6 @@ class IdentityLock:
     def __init__(
         self, identity: Identity, incarnation: int = 0, directory: Path | None = None, lock: FileLock | None = None
     ) -> None:
-        """Internal. Only zmesh creates these objects."""
         self.identity = identity
         """The node's name, keys and certificate. The running node replaces this when it renews its certificate."""
         self.incarnation = incarnation
@@ -271,7 +266,6 @@ def next_incarnation(now_ms: int, last: int) -> int:
 # -- the nodes of one mesh directory -----------------------------------------------------------------------------------
 
 
-@exported_from("zmesh.security")
 class StoredNode(HoldsSecrets, Struct, frozen=True):
     """A node's keys and certificate chain, as they are stored."""
 
@@ -283,7 +277,7 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
     """The node's encoded certificate chain."""
 
     def identity(self, mesh: MeshFile) -> Identity:
-        """Internal. Build an ``Identity`` from the node's keys and the details of ``mesh``."""
+        """Build an ``Identity`` from the node's keys and the details of ``mesh``."""
         return Identity(
             node_id=self.name,
             mesh=mesh.name,
@@ -599,7 +593,6 @@ def _remove_flag(path: Path) -> None:
 # -- names and certificates for the nodes of this machine --------------------------------------------------------------
 
 
-@exported_from("zmesh.security")
 def default_node_name() -> str:
     """Return this machine's host name without the domain, converted to a valid node name."""
     name = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname().partition(".")[0]).lstrip("._-")

@@ -58,7 +58,6 @@ class Reach(Struct, frozen=True):
         return "; ".join(f"{some_of(node_ids)} ({detail})" for detail, node_ids in by_detail.items())
 
 
-@exported_from("zmesh.security")
 def some_of(names: list[str] | tuple[str, ...]) -> str:
     """Join names for a message. A long list is cut short, and ends with "and 5 more", for example."""
     more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""

@@ -31,7 +31,6 @@ from typing import Final
 
 import msgspec
 
-from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_ephemeral, is_genuine, prove
 from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save, show_fingerprint
@@ -152,7 +151,6 @@ def _raise_corrupt_file(violation: ProtocolViolation) -> None:
     )
 
 
-@exported_from("zmesh.security")
 class Rulings:
     """The signed decisions of the mesh's CAs that this machine knows: all rulings, and the newest policy. Thread-safe.
 
@@ -162,16 +160,16 @@ class Rulings:
     """
 
     def __init__(self, mesh_id: str, authority_public: bytes, path: Path | None = None) -> None:
-        """Internal. Reads the file. Raises ``KeystoreError``."""
+        """Read the file. Raises ``KeystoreError``."""
         self._mesh_id = mesh_id
         self._authority_public = authority_public
         self._path = path
         self._lock = threading.Lock()
         self._book = RulingBook()
         self.policy: SignedPolicy | None = None
-        """Internal. The newest access policy, if there is one."""
+        """The newest access policy, if there is one."""
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
-        """Internal. The policies that this machine has accepted."""
+        """The policies that this machine has accepted."""
         self._machines = _KnownMachines(path.with_name("members.msgpack")) if path is not None else None
         self._last_stamp: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
@@ -187,7 +185,7 @@ class Rulings:
 
     @property
     def digest(self) -> int:
-        """Internal. A digest of the rulings and the policy, by which nodes compare their copies. It is never 0."""
+        """A digest of the rulings and the policy, by which nodes compare their copies. It is never 0."""
         policy = self.policy
         if policy is None:
             return self._book.digest
@@ -200,7 +198,7 @@ class Rulings:
         return self._mesh_id, self._authority_public
 
     def role_changes(self) -> RoleChanges:
-        """Internal. The roles that the authority has changed since it certified them."""
+        """The roles that the authority has changed since it certified them."""
         roles_by_holder = {}
         without_delegation = set()
         with self._lock:
@@ -221,13 +219,13 @@ class Rulings:
             return self._book.in_force(Amendment.withdrawing(label).subject) is not None
 
     def data(self) -> tuple[bytes, ...]:
-        """Internal. All rulings and the policy, encoded to be sent."""
+        """All rulings and the policy, encoded to be sent."""
         with self._lock:
             rulings = tuple(signed.data for signed in self._book)
             return rulings if self.policy is None else (*rulings, self.policy.data)
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
-        """Internal. If a ruling makes this chain invalid, return the name that it excludes, and that ruling.
+        """If a ruling makes this chain invalid, return the name that it excludes, and that ruling.
 
         This extends ``RulingBook.objection`` to forgotten machines.
         """
@@ -265,7 +263,7 @@ class Rulings:
         return False
 
     def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
-        """Internal. Return the signed ruling that makes this chain invalid, to be sent to the chain's owner.
+        """Return the signed ruling that makes this chain invalid, to be sent to the chain's owner.
 
         A refused node is shown only this ruling, and none of the others.
         """
@@ -289,33 +287,33 @@ class Rulings:
         return sorted(found, key=lambda ruling: (ruling.at_ms, ruling.subject))
 
     def signed(self) -> list[SignedRuling]:
-        """Internal. All rulings, with their signers."""
+        """All rulings, with their signers."""
         with self._lock:
             return list(self._book)
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
-        """Internal. Return the ruling that is in force for these keys, if any."""
+        """Return the ruling that is in force for these keys, if any."""
         with self._lock:
             return self._book.ruling_on(names)
 
     def next_number(self, keys: bytes) -> int:
-        """Internal. Return the number that a new ruling about these keys needs to replace the earlier ones."""
+        """Return the number that a new ruling about these keys needs to replace the earlier ones."""
         with self._lock:
             return self._book.next_number(keys)
 
     def book(self) -> RulingBook:
-        """Internal. A copy of the rulings, for ``policy/terms.py``, which ranks and validates policies."""
+        """A copy of the rulings, for ``policy/terms.py``, which ranks and validates policies."""
         with self._lock:
             return self._book.copy()
 
     def name_of(self, delegate: KeyNames) -> str:
-        """Internal. The name under which the root CA knows a signer. A record's own ``by`` is the signer's claim."""
+        """The name under which the root CA knows a signer. A record's own ``by`` is the signer's claim."""
         with self._lock:
             ruling = self._book.in_force(delegate.holder, root_only=True)
         return ruling.name if ruling is not None and ruling.name else show_fingerprint(delegate.fingerprint)
 
     def past_policies(self) -> list[SignedPolicy]:
-        """Internal. The policies in this machine's history. Blocks."""
+        """The policies in this machine's history. Blocks."""
         found = []
         for number in self.history.numbers():
             with suppress(ProtocolViolation):  # the file is damaged or gone
@@ -325,7 +323,7 @@ class Rulings:
     # -- changes -----------------------------------------------------------------------------------------------------
 
     def merge(self, rulings: Iterable[bytes], refused: Callable[[ProtocolViolation], None]) -> tuple[bytes, ...]:
-        """Internal. Add signed rulings. Returns those that are new; ``store`` writes them to the disk.
+        """Add signed rulings. Returns those that are new; ``store`` writes them to the disk.
 
         ``refused`` is called with the reason for each one that is invalid. After ``MAX_REFUSED`` of them, the rest is
         ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
@@ -365,7 +363,7 @@ class Rulings:
             return True
 
     def read_policy(self, data: bytes) -> SignedPolicy:
-        """Internal. Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
+        """Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
         return read_signed_policy(
             data, self._mesh_id, lambda certificate: signer_of(certificate, self._mesh_id, self._authority_public)
         )
@@ -415,7 +413,7 @@ class Rulings:
             return (data,)
 
     def store(self) -> None:
-        """Internal. Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
+        """Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
         if self._path is None:
             return
         lock = FileLock(self._path.with_suffix(".lock"))
@@ -433,7 +431,7 @@ class Rulings:
     # -- known members -------------------------------------------------------------------------------------------------
 
     def note_members(self, certificates: Mapping[str, bytes]) -> None:
-        """Internal. Record that this machine is in contact with these members, and so knows the mesh's rulings."""
+        """Record that this machine is in contact with these members, and so knows the mesh's rulings."""
         if self._machines is not None:
             self._machines.record_contact(certificates)
 

@@ -22,7 +22,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.ca.authority import check_roles
 from zmesh.security.crypto.keys import (
@@ -57,7 +56,6 @@ NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 PLAIN_KEY: Final = re.compile(rb"(?!-)[^$&<>()=#]*")
 
 
-@exported_from("zmesh.security")
 class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     """The stored record of a gateway access token. It does not contain the secret that clients present."""
 
@@ -230,7 +228,6 @@ class _TokenDraft:
         return [token for token in self.records if self._now_ms < token.expires_ms]
 
 
-@exported_from("zmesh.security")
 class Tokens:
     """Manages this machine's access tokens for one mesh.
 

@@ -39,10 +39,7 @@ from zmesh.testing.conditions import (
     DiskFile,
     Rule,
     between,
-    derive_seed,
-    stream,
 )
-from zmesh.testing.connections import Stream
 from zmesh.testing.inspection import (
     GroupsSnapshot,
     MailboxSnapshot,
@@ -72,8 +69,6 @@ from zmesh.testing.world import (
     Checker,
     Host,
     LivenessFailure,
-    Machine,
-    MachineProcess,
     Process,
     SafetyViolation,
     SimulationFailure,
@@ -111,8 +106,6 @@ __all__ = [
     "Host",
     "LivenessFailure",
     "LocalMesh",
-    "Machine",
-    "MachineProcess",
     "MailboxSnapshot",
     "NodeSnapshot",
     "Outcome",
@@ -127,13 +120,11 @@ __all__ = [
     "Simulation",
     "SimulationFailure",
     "StateSnapshot",
-    "Stream",
     "Subject",
     "World",
     "WorldStatistics",
     "assert_holds",
     "between",
-    "derive_seed",
     "direct",
     "draw_scenario",
     "inspect_node",
@@ -142,5 +133,4 @@ __all__ = [
     "restart_after_every_step",
     "run_trial",
     "shrink",
-    "stream",
 ]

@@ -566,14 +566,12 @@ class Clock:
 SEED_BYTES = 8
 
 
-@exported_from("zmesh.testing")
 def derive_seed(seed: int, *names: str | int) -> int:
     """Derive a 64-bit seed from ``seed`` and the labels in ``names``. Every process gets the same result."""
     text = "\0".join([str(seed), *(f"{type(name).__name__}:{name}" for name in names)])
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=SEED_BYTES).digest(), "big")
 
 
-@exported_from("zmesh.testing")
 def stream(seed: int, *names: str | int) -> random.Random:
     """Return a deterministic random generator for one purpose, as in ``stream(seed, "clock", "desk")``.
 

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from zmesh.base.public import exported_from
 from zmesh.testing.conditions import QUANTILES
 from zmesh.testing.world import INFINITY, Host, SimulatedLink, World, arrive
 
@@ -29,7 +28,6 @@ TIME_SLICE_S: Final = 0.01
 MAX_STREAM_LOSS: Final = 0.9
 
 
-@exported_from("zmesh.testing")
 class Stream:
     """A simulated one-way TCP connection, from a process to the host at an address.
 
@@ -67,11 +65,10 @@ class Stream:
     def __init__(
         self, source: Host, address: str, opened: Callable[[float], None], *, is_lasting: bool = False
     ) -> None:
-        """Internal. Only zmesh creates these objects."""
         self.is_lasting = is_lasting
-        """Internal. Whether the stream stands for a reliable link, which does not break while both processes live."""
+        """Whether the stream stands for a reliable link, which does not break while both processes live."""
         self.is_for_link = False
-        """Internal. Whether the stream connects only while its target ``is_listening``."""
+        """Whether the stream connects only while its target ``is_listening``."""
         self.source = source
         """The host that opened the stream."""
         self.address = address
@@ -79,9 +76,9 @@ class Stream:
         self.is_open = False
         """Whether the stream is connected, so that messages can arrive."""
         self.drop = 0.0
-        """Internal. The fraction of messages that the open stream loses, as a full receive queue would."""
+        """The fraction of messages that the open stream loses, as a full receive queue would."""
         self.on_timeout: Callable[[float], None] | None = None
-        """Internal. If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
+        """If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
         self._stalled_at = 0.0
         self._on_open = opened
         # The stream reconnects until it is closed, or the process that has opened it ends.

@@ -415,7 +415,7 @@ async def test_tokens_are_checked_again_after_a_check_has_failed(desk, monkeypat
     client = await Client(desk).begin(token=desk.token("bob"), agent=True)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     with monkeypatch.context() as patch:
-        patch.setattr("zmesh.security.Tokens.known", lambda *_: 1 // 0)
+        patch.setattr("zmesh.security.tokens.Tokens.known", lambda *_: 1 // 0)
         await asyncio.sleep(TOKEN_CHECK_S + 1)
     assert {each.kind for each in desk.network.past_incidents()} == {"internal_error"}
     desk.revoke("bob")

@@ -18,7 +18,6 @@ from typing import Self
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import MessageState, message_sources
 from zmesh.base.process.threads import in_thread
-from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError
@@ -33,7 +32,6 @@ from zmesh.messaging.validation import check_agent_id, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 
 
-@exported_from("zmesh")
 class StoredDeadLetters:
     """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
 

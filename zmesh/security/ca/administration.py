@@ -126,7 +126,6 @@ class _Member(Struct, frozen=True):
         return self.chain.public_keys[machine_index(self.verified.name)]
 
 
-@exported_from("zmesh.security")
 class Administration:
     """Revokes machines, changes their roles, delegates the CA and signs policies, on a machine that has a CA.
 
@@ -556,7 +555,7 @@ class Administration:
         return main_text
 
     def carry_over_policy(self) -> PolicyOrder | None:
-        """Internal. Sign this machine's last policy again if the root CA had missed it when it began a new term.
+        """Sign this machine's last policy again if the root CA had missed it when it began a new term.
 
         The policy keeps its position, so it replaces only what it would have replaced in the earlier term.
         """
@@ -891,7 +890,6 @@ class _DecisionWriter:
             raise KeystoreError(f"the change was not made, because it cannot be stored: {error}") from None
 
 
-@exported_from("zmesh.security")
 def revocations(rulings: Rulings) -> list[Ruling]:
     """The revocations in force, the oldest first."""
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.REVOKED]
@@ -902,7 +900,6 @@ def ca_rulings(rulings: Rulings) -> list[Ruling]:
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.AUTHORITY]
 
 
-@exported_from("zmesh.security")
 def key_label(ruling: Ruling) -> str:
     """The fingerprint of a ruling's keys, which is shown if they have no name."""
     return show_fingerprint(ruling.subject[:FINGERPRINT_BYTES])

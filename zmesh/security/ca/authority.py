@@ -29,7 +29,6 @@ from msgspec.structs import replace
 from nacl.signing import SigningKey
 
 from zmesh.base.lazy import cached_property
-from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
 from zmesh.security.ca.enrolment import (
@@ -101,7 +100,6 @@ logger = logging.getLogger("zmesh")
 DAY_MS = 86_400_000
 
 
-@exported_from("zmesh.security")
 class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The keys for which a name was last certified. The name belongs to them."""
 
@@ -397,7 +395,6 @@ class Delegation(HoldsSecrets, Struct, frozen=True):
     certificate: bytes
 
 
-@exported_from("zmesh.security")
 class Authority(HoldsSecrets):
     """Issues certificates and invitations. Each invitation is for a number of machines.
 
@@ -408,7 +405,6 @@ class Authority(HoldsSecrets):
     """
 
     def __init__(self, directory: Path, mesh: MeshFile, key: AuthorityFile | Delegation) -> None:
-        """Internal. Only zmesh creates these objects."""
         self._mesh = mesh
         self._signing_seed = key.signing_seed
         self._store = AuthorityStore(directory)
@@ -703,7 +699,7 @@ class Authority(HoldsSecrets):
         return self._store.stamp()
 
     def inventory_records(self) -> InventoryRecords:
-        """Internal. The entries that this machine has stored in its inventory."""
+        """The entries that this machine has stored in its inventory."""
         return self._store.inventory.read()
 
     def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:

@@ -88,7 +88,6 @@ class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
         return label_of(self.invitation_id)
 
 
-@exported_from("zmesh.security")
 class EnrolRequest(Struct, frozen=True):
     """The request of a joining machine: its name and keys, and the proof that it has the invitation.
 
@@ -107,7 +106,6 @@ class EnrolRequest(Struct, frozen=True):
     """The proof that the machine knows the invitation's secret (32 bytes)."""
 
 
-@exported_from("zmesh.security")
 class EnrolAnswer(Struct, frozen=True):
     """The authority's answer. Only the joiner's CURVE secret key decrypts ``sealed``."""
 
@@ -115,7 +113,6 @@ class EnrolAnswer(Struct, frozen=True):
     """The new certificate and the secret key of the introduction port, encrypted."""
 
 
-@exported_from("zmesh.security")
 class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """A verified answer and the joiner's keys, for ``Keystore.save_enrolled``."""
 
@@ -193,7 +190,6 @@ def parse_join_string(text: str) -> Invitation:
         raise InvitationError("the join string is corrupt or incomplete: copy the whole line again") from None
 
 
-@exported_from("zmesh.security")
 def make_request(invitation: Invitation, name: str, keys: NodeKeys) -> EnrolRequest:
     """The request of a machine that wants to join as ``name``."""
     proof = proof_for(invitation.secret, invitation.invitation_id, name, keys.curve_public, keys.signing_public)
@@ -218,7 +214,6 @@ def seal_answer(certificate: bytes, gate_secret: bytes, curve_public: bytes) -> 
         raise InvitationError("the join request has no valid CURVE key") from None
 
 
-@exported_from("zmesh.security")
 def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now_ms: int | None) -> Enrolment:
     """Decrypt an answer and verify it against the keys in the join string. Raises ``InvitationError``.
 

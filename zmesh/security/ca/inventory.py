@@ -144,7 +144,6 @@ class _SignedPage(Struct, frozen=True, array_like=True):
     certificate: bytes  # the signer's certificate; empty for the root CA key
 
 
-@exported_from("zmesh.security")
 class Inventory:
     """Lists the machines and invitations of the mesh, as far as this machine knows them.
 
@@ -513,7 +512,6 @@ def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[s
     )
 
 
-@exported_from("zmesh.security")
 def warnings_about(machines: Iterable[Machine]) -> list[str]:
     """Group the warnings of these machines. Returns one line per warning, which names the affected machines."""
     names: dict[str, list[str]] = {}

@@ -21,7 +21,6 @@ from msgspec import Struct
 from nacl.exceptions import BadSignatureError, CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
-from zmesh.base.public import exported_from
 from zmesh.base.records import Alive, Statement
 from zmesh.security.crypto.keys import (
     HoldsSecrets,
@@ -137,7 +136,6 @@ def _malformed(detail: str) -> CertificateRefused:
     return CertificateRefused(RefusalReason.MALFORMED, f"cannot read the certificate: {detail}")
 
 
-@exported_from("zmesh.security")
 class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """A node's name, keys and certificate, and the keys of its mesh, with which it proves its identity.
 
@@ -195,7 +193,6 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
 MAX_REMEMBERED: Final = 8192
 
 
-@exported_from("zmesh.security")
 class VerifiedCertificate(Struct, frozen=True):
     """A certificate whose signatures are genuine. ``Verifier.verify`` also checks its dates and the revocations."""
 
@@ -258,7 +255,6 @@ def revoked_machine(excluded: str, ruling: Ruling) -> str:
     return excluded if ruling.standing is Standing.REVOKED and release_in(ruling) is None else ""
 
 
-@exported_from("zmesh.security")
 class Verifier:
     """Checks whether certificate chains belong to this mesh. Has no secret, and is thread-safe.
 
@@ -302,7 +298,7 @@ class Verifier:
         return ""
 
     def revoked_machine_of(self, chain: bytes) -> str:
-        """Internal. The revoked machine that owns or has issued this chain, or "" if there is none."""
+        """The revoked machine that owns or has issued this chain, or "" if there is none."""
         try:
             _, _, keys = prove(chain, self._mesh_id, self._authority_public)
         except CertificateRefused:
@@ -320,7 +316,7 @@ class Verifier:
 
     # The signed durable messages of a short-lived machine may be delivered after its certificate has become invalid.
     def former_key_of(self, name: str, chain: bytes) -> bytes | None:
-        """Internal. Like ``signing_key_of`` for an ephemeral machine, whatever the dates and the rulings."""
+        """Like ``signing_key_of`` for an ephemeral machine, whatever the dates and the rulings."""
         try:
             _, verified, _ = prove(chain, self._mesh_id, self._authority_public)
         except CertificateRefused:
@@ -391,7 +387,6 @@ BROADCAST_CONTEXT: Final = b"zmesh broadcast 1\0"
 MAX_STATEMENTS: Final = 16_384
 
 
-@exported_from("zmesh.security")
 class StatementSigner:
     """Signs and checks membership statements. ``now_ms`` is the clock by which certificates expire.
 
@@ -399,7 +394,6 @@ class StatementSigner:
     """
 
     def __init__(self, identity: Identity, verifier: Verifier, now_ms: Callable[[], int]) -> None:
-        """Internal. Only zmesh creates these objects."""
         self._key = SigningKey(identity.signing_seed)
         self._verifier = verifier
         self._now_ms = now_ms
@@ -426,12 +420,10 @@ def check_signature(signing_public: bytes, payload: bytes, signature: bytes) -> 
     VerifyKey(signing_public).verify(STATEMENT_CONTEXT + payload, signature)
 
 
-@exported_from("zmesh.security")
 class BroadcastSigner:
     """Signs and checks broadcasts. ``now_ms`` is the clock by which certificates expire."""
 
     def __init__(self, identity: Identity, verifier: Verifier, now_ms: Callable[[], int]) -> None:
-        """Internal. Only zmesh creates these objects."""
         self._key = SigningKey(identity.signing_seed)
         self._name = identity.node_id
         self._verifier = verifier
@@ -449,7 +441,7 @@ class BroadcastSigner:
         )
 
     def has_signed(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
-        """Internal. Like ``is_genuine`` for an ephemeral machine, whose certificate need not be valid any more."""
+        """Like ``is_genuine`` for an ephemeral machine, whose certificate need not be valid any more."""
         key = self._verifier.former_key_of(node_id, certificate)
         return key is not None and is_genuine(key, _broadcast_payload(node_id, published), signature)
 

@@ -25,7 +25,6 @@ from typing import Any, Final
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
-from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError
 from zmesh.security.crypto.keys import HoldsSecrets
 
@@ -46,7 +45,6 @@ def show_code(code: str) -> str:
     return f"{code[: CODE_DIGITS // 2]} {code[CODE_DIGITS // 2 :]}"
 
 
-@exported_from("zmesh.security")
 def parse_code(text: str) -> str | None:
     """Decode a code that a user has typed, with or without spaces and dashes. None if it is not one."""
     digits = "".join(str(unicodedata.decimal(c)) for c in text if c.isdecimal())

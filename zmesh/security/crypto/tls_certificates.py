@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from zmesh.base.lazy import load
-from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.crypto.keys import HoldsSecrets
 
@@ -100,12 +99,10 @@ def is_local(host: str) -> bool:
     return any(address in network for network in LOCAL_NETWORKS)
 
 
-@exported_from("zmesh.security")
 class WebAuthority(HoldsSecrets):
     """The mesh's authority for browsers. Its key is derived from the root CA key, so there is nothing to store."""
 
     def __init__(self, founding_seed: bytes, mesh_name: str, mesh_id: str) -> None:
-        """Internal. Only zmesh creates these objects."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from zmesh.base.public import exported_from
 from zmesh.security.policy.rules import EVERYONE, EVERYTHING, Act, Actor, Grant, Party, PatternIndex, Policy, Words
 
 # A mesh without a policy behaves as if it had this one, which grants every right to everyone.
 NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
 
 
-@exported_from("zmesh.security")
 def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
     """What changes if ``new`` replaces ``old``, such as ``guests may no longer ask map``. None allows everything.
 

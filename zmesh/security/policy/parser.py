@@ -86,7 +86,6 @@ class PolicyError(ConfigurationError):
         )
 
 
-@exported_from("zmesh.security")
 def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = False) -> Policy:
     """Parse a policy, and check its examples. ``file`` is the file's name in errors. Raises ``PolicyError``.
 

@@ -79,7 +79,6 @@ _SENTENCE_FORM: Final = "write 'WHO may ask WHAT' or 'WHO may not publish to GRO
 _PERMISSION_FORM: Final = "write a permission such as 'ask summarize' (call that function) or 'read news/>'"
 
 
-@exported_from("zmesh.security")
 def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     """Parse an example or a question, which may leave out ``may``. Raises ``UsageError``."""
     return _parse(text, policy, line, typed=text, form=_SENTENCE_FORM)
@@ -111,7 +110,6 @@ def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> Po
     return PolicySentence(found["who"], act, target or ANYTHING, found["no"] is None, line)
 
 
-@exported_from("zmesh.security")
 def is_named(who: str, policy: Policy) -> bool:
     """Whether the policy has a party with this name, or names this node."""
     # Every node belongs to the party "everyone", so a node that is named has more than one party.
@@ -145,7 +143,6 @@ class PolicyAnswer(Struct, frozen=True):
     """The permission that is missing, such as ``may.ask = ["map"] in [guests]``."""
 
 
-@exported_from("zmesh.security")
 def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = None) -> PolicyAnswer:
     """Check a sentence against a policy. ``actor`` is its subject, if that is known. Raises ``UsageError``."""
     subject = actor_named(sentence.who, policy) if actor is None else actor

@@ -22,7 +22,6 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from zmesh.base.public import exported_from
 from zmesh.errors import Refused
 
 # A certificate that the root CA has signed has this ``issuer``. No node can have this name.
@@ -36,7 +35,6 @@ SIGNATURE_BYTES = 64
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
 
 
-@exported_from("zmesh.security")
 class RefusalReason(enum.StrEnum):
     """Why a certificate is refused. The values are used in counters and incidents."""
 
@@ -56,7 +54,6 @@ class RefusalReason(enum.StrEnum):
     """The certificate has been revoked."""
 
 
-@exported_from("zmesh.security")
 class CertificateRefused(Refused):
     """A certificate chain is invalid. Programs should check ``reason_code`` instead of the message."""
 
