@@ -17,8 +17,7 @@ import pycrdt
 import pytest
 
 import zmesh
-from docs.api_extension import INTERNAL
-from tests.released.surface import PUBLIC, public_names
+from tests.released.surface import PUBLIC, is_internal, public_names
 
 pytestmark = pytest.mark.computes
 
@@ -63,16 +62,6 @@ def handed_out_by(function) -> list[object]:
     return [hints.pop("return", None), *map(arguments_of_callbacks, hints.values())]
 
 
-@functools.cache
-def internal_fields() -> set[str]:
-    """The fields whose docstrings mark them as internal, as "Class.field". Only the source has these docstrings."""
-    found = set()
-    for path in (ROOT / "zmesh").rglob("*.py"):
-        for name, body in re.findall(r"^class (\w+).*((?:\n(?: .*)?)+)", path.read_text("utf-8"), re.MULTILINE):
-            found.update(f"{name}.{field}" for field in re.findall(rf'\n    (\w+):.*\n    """{INTERNAL}', body))
-    return found
-
-
 def handed_out(offered) -> Iterator[tuple[str, object]]:
     """The annotations of what a program gets from a function, or from each member that the reference lists."""
     if inspect.isfunction(offered):
@@ -86,7 +75,7 @@ def handed_out(offered) -> Iterator[tuple[str, object]]:
         if isinstance(member, property | functools.cached_property):
             member = getattr(member, "fget", None) or member.func
         member = getattr(member, "__func__", member)
-        if (member.__doc__ or "").startswith(INTERNAL) or f"{offered.__name__}.{name}" in internal_fields():
+        if is_internal(offered, name):
             continue
         is_ours = inspect.isfunction(member) and member.__module__.partition(".")[0] == "zmesh"
         yield f"{offered.__name__}.{name}", handed_out_by(member) if is_ours else fields.get(name)

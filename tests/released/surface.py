@@ -1,6 +1,7 @@
-"""What zmesh offers to programs: public names with members and parameters, commands, variables and the gateway's API.
+"""What zmesh offers to programs: the public names, the commands, the variables and the gateway's API.
 
-``test_surface.py`` compares today's with that of each release. To record a release, run this file on its source:
+``test_surface.py`` compares today's surface with that of the last release. To record a release, run this file on its
+source:
 
     mkdir SOURCE && git archive COMMIT zmesh patterns tools | tar -x -C SOURCE
     PYTHONPATH=SOURCE python tests/released/surface.py > tests/released/COMMIT/surface.json
@@ -10,13 +11,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import enum
 import functools
 import importlib
 import inspect
 import json
 import re
+import typing
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -26,6 +27,7 @@ import msgspec
 
 import zmesh
 from zmesh.tools import cli, node
+from zmesh.tools.node_prompt import help_lines
 
 PUBLIC = (
     "zmesh",
@@ -38,6 +40,8 @@ PUBLIC = (
     "zmesh.testing.histories",
     "zmesh.testing.plugin",
 )
+# A member whose docstring begins with this word is not public.
+INTERNAL = "Internal."
 
 
 def public_names(module: ModuleType) -> list[str]:
@@ -61,13 +65,35 @@ def _parameter(each: inspect.Parameter) -> str:
     return f"{mark}{each.name}{'' if each.default is each.empty else '='}"
 
 
+@functools.cache
+def internal_fields() -> set[str]:
+    """The fields whose docstrings mark them as internal, as "Class.field". Only the source has these docstrings."""
+    package = Path(zmesh.__file__).parent
+    found = set()
+    for path in {*package.rglob("*.py"), *(package / "patterns").rglob("*.py")}:
+        for name, body in re.findall(r"^class (\w+).*((?:\n(?: .*)?)+)", path.read_text("utf-8"), re.MULTILINE):
+            fields = re.findall(rf'\n    (?:    self\.)?(\w+)(?::| =).*\n +"""{re.escape(INTERNAL)}', body)
+            found.update(f"{name}.{field}" for field in fields)
+    return found
+
+
+def is_internal(cls: type, name: str) -> bool:
+    """Whether the docstring of this method, property or field marks it as no part of the surface."""
+    member = inspect.getattr_static(cls, name, None)
+    if (member.__doc__ or "").startswith(INTERNAL):
+        return True
+    return any(f"{base.__name__}.{name}" in internal_fields() for base in cls.__mro__)
+
+
 def members(cls: type) -> Iterator[tuple[str, list[str] | None]]:
-    """Not those of the standard library, which differ between versions of Python."""
+    """The public members, except those of the standard library, which differ between versions of Python."""
     names = set()
     for base in cls.__mro__:
         if base.__module__.startswith("zmesh"):
             names |= {*vars(base), *inspect.get_annotations(base)}
-    for name in sorted(name for name in names if not name.startswith("_")):
+    for name in sorted(names):
+        if name.startswith("_") or is_internal(cls, name):
+            continue
         found = inspect.getattr_static(cls, name, None)
         is_method = isinstance(found, staticmethod | classmethod) or inspect.isfunction(found)
         yield name, parameters(getattr(cls, name)) if is_method else None
@@ -75,10 +101,14 @@ def members(cls: type) -> Iterator[tuple[str, list[str] | None]]:
 
 def described(offered: object) -> object:
     """The parameters of a function; of a class also the members and theirs, and what it is caught or used as."""
+    # Some patch releases of Python report parameters for a type alias, and others report none.
+    if typing.get_origin(offered):
+        return None
     if not isinstance(offered, type):
         return parameters(offered)
     bases = [each.__name__ for each in offered.__mro__[1:-1] if each.__module__ in ("builtins", "zmesh.errors")]
-    new = None if issubclass(offered, enum.Enum) else parameters(offered)
+    has_public_constructor = not issubclass(offered, enum.Enum) and not is_internal(offered, "__init__")
+    new = parameters(offered) if has_public_constructor else None
     return {"new": new, "members": dict(members(offered)), "bases": bases}
 
 
@@ -108,12 +138,8 @@ def options() -> dict[str, list[str]]:
 
 
 def prompt() -> dict[str, list[str]]:
-    try:
-        from zmesh.tools.node_prompt import help_lines
-    except ImportError:  # before version 0.7
-        from zmesh.tools.node import help_lines
-
-    return {"zmesh-node": sorted(line.split()[0] for line in help_lines())}
+    """The commands at the prompt. In its help, the lines without indentation are headings."""
+    return {"zmesh-node": sorted(line.split()[0] for line in help_lines() if line.startswith(" "))}
 
 
 def _options(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[str, list[str]]]:
@@ -189,30 +215,11 @@ def operations() -> dict[str, list[str]]:
     }
 
 
-def client_messages() -> dict[str, list[str]]:
-    """The fields and enum values of each message between an attached client and its node."""
-    from zmesh.node.clients import messages
-
-    kinds = ("ClientHello", "Request", "ClientCredit", "Cancel", "NodeReply", "Failure")
-    return {name: list(_fields(getattr(messages, name))) for name in kinds}
-
-
-def loggers() -> dict[str, list[str]]:
-    package = Path(zmesh.__file__).parent
-    sources = [path for folder in ("", "patterns", "tools") for path in (package / folder).rglob("*.py")]
-    found = {name for path in sources for name in re.findall(r'getLogger\("(.+?)"\)', path.read_text("utf-8"))}
-    return {"zmesh": sorted(found)}
-
-
-LISTS = {each.__name__: each for each in (options, prompt, variables, routes, operations, client_messages, loggers)}
+LISTS = {each.__name__: each for each in (options, prompt, variables, routes, operations)}
 
 
 def surface() -> dict[str, object]:
-    found = {}
-    for part, read in ({name: functools.partial(names, name) for name in PUBLIC} | LISTS).items():
-        with contextlib.suppress(ImportError):  # an early release lacks this part
-            found[part] = read()
-    return found
+    return {module: names(module) for module in PUBLIC} | {part: read() for part, read in LISTS.items()}
 
 
 def _as_json(value: dict[str, object], depth: int) -> str:

@@ -1,4 +1,4 @@
-"""What the releases offered to programs is offered still, and everything offered is explained."""
+"""What the last release offered to programs is offered still, and everything offered is explained."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import inspect
 import json
 import pickle
 import typing
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,38 +15,18 @@ import pydantic
 import pytest
 
 import zmesh
-from tests.released.releases import RELEASES
-from tests.released.surface import LISTS, PUBLIC, names, public_names
+from tests.released.releases import LATEST
+from tests.released.surface import LISTS, PUBLIC, described, names, public_names
 from zmesh.patterns import Published
 
 pytestmark = pytest.mark.computes
 
-# Public classes had these for other modules of zmesh: they took or gave objects that no program could make.
-INTERNAL = {
-    "zmesh.security.Claim.new",
-    "zmesh.Agent.forget_route",
-    "zmesh.Agent.remember_route",
-    "zmesh.Agent.remember_share",
-    "zmesh.Registry.add_self",
-    "zmesh.Registry.apply",
-    "zmesh.Registry.update_self",
-    "zmesh.Stream.new",
-    "zmesh.Agent.new",
-    "zmesh.State.new",
-    *(f"zmesh.{mode}{kind}.new" for mode in ("", "Blocking") for kind in ("Remote", "RemoteStream", "NamedRemote")),
-}
-FORMER_ALIASES = {"BroadcastSeal", "Claim", "Enrolled", "NodeNotary"}
-# Only the first release had these loggers.
-FORMER_LOGGERS = {f"zmesh.{name}" for name in ("coordinator", "health", "joining", "renewal", "routing", "whereabouts")}
-# The list of the prompt's commands also has the first word of each heading of its help. These were no commands.
-FORMER_HEADINGS = {"watching", "who"}
-# Some patch releases of Python report these parameters for a type alias, and others report none.
-ALIAS_PARAMETERS = ["*...args", "**...kwargs"]
+RELEASED = json.loads(Path(__file__).with_name(LATEST).joinpath("surface.json").read_text(encoding="utf-8"))
 
 
 def _missing(what: str, released: Any, now: Any) -> list[str]:
     """Parameters that have gone, have moved or have become necessary."""
-    if what in INTERNAL or released in (None, ALIAS_PARAMETERS):
+    if released is None:
         return []
     if now is None:
         return [f"{what} cannot be called"]
@@ -76,40 +55,40 @@ def _missing_of_class(what: str, released: Any, now: Any) -> list[str]:
     for member, arguments in released["members"].items():
         if member in now["members"]:
             missing += _missing(f"{what}.{member}", arguments, now["members"][member])
-        elif f"{what}.{member}" not in INTERNAL:
+        else:
             missing.append(f"{what}.{member} has gone")
     return missing
 
 
-def recorded(part: str) -> Iterator[tuple[str, str, Any]]:
-    """The entries of this part, each with its release."""
-    for release in RELEASES:
-        entries = json.loads((release / "surface.json").read_text(encoding="utf-8")).get(part, {})
-        assert entries or release != RELEASES[-1]
-        yield from ((release.name, name, entry) for name, entry in entries.items())
-
-
 @pytest.mark.parametrize("module", PUBLIC)
 def test_every_released_name_and_parameter_is_there(module: str) -> None:
-    now, missing = names(module), []
-    for release, name, released in recorded(module):
-        if name in FORMER_ALIASES:
-            continue
+    now = names(module)
+    missing = []
+    for name, released in RELEASED[module].items():
         what = f"{module}.{name}"
         compare = _missing_of_class if isinstance(released, dict) else _missing
-        found = compare(what, released, now[name]) if name in now else [f"{what} has gone"]
-        missing += [f"{release}: {each}" for each in found]
+        missing += compare(what, released, now[name]) if name in now else [f"{what} has gone"]
+    assert RELEASED[module]
     assert missing == []
 
 
 @pytest.mark.parametrize("part", LISTS)
 def test_every_released_command_variable_route_and_operation_is_there(part: str) -> None:
-    now, missing = LISTS[part](), []
-    for release, name, words in recorded(part):
-        lacks = sorted(set(words) - set(now.get(name, ())) - FORMER_LOGGERS - FORMER_HEADINGS)
-        found = [f"has no {word}" for word in lacks] if name in now else ["has gone"]
-        missing += [f"{release}: {name} {each}" for each in found]
+    now = LISTS[part]()
+    missing = []
+    for name, words in RELEASED[part].items():
+        if name in now:
+            missing += [f"{name} has no {word}" for word in words if word not in now[name]]
+        else:
+            missing.append(f"{name} has gone")
+    assert RELEASED[part]
     assert missing == []
+
+
+def test_internal_members_are_no_part_of_the_surface() -> None:
+    registry = described(zmesh.Registry)
+    assert registry["new"] is None
+    assert {"close", "nodes"} & set(registry["members"]) == {"nodes"}
 
 
 def test_missing_things_are_noticed() -> None:

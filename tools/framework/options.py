@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
-import zmesh.security
 from zmesh.base.config import (
     ALL_SETTINGS,
     PLAIN_SETTINGS,
@@ -174,7 +173,9 @@ def load_settings(
 
 def keystore_of(config: NetworkConfig) -> Keystore:
     """Return this machine's keystore for the configured mesh."""
-    return zmesh.security.Keystore(config.home, config.mesh_name)
+    from zmesh.security.keystore import Keystore
+
+    return Keystore(config.home, config.mesh_name)
 
 
 async def join_beside_local_nodes(network: AgentNetwork) -> None:

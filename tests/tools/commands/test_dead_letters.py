@@ -15,6 +15,7 @@ import pytest
 import zmesh
 from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, run_via_node
 from zmesh.base.system import PeerProcess
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.node.files.file_service import service_address
 from zmesh.security.auditing.log import acting_user
 from zmesh.security.keystore import Keystore
@@ -369,7 +370,7 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
     assert "no dead letter 1 on this node (existing: none)" in refusal(tmp_path, "replay", "1")
     journal = tmp_path / "none.sqlite"
     with pytest.raises(zmesh.JournalError, match=r"no journal at .*none\.sqlite"):
-        zmesh.StoredDeadLetters(journal)
+        StoredDeadLetters(journal)
     assert not journal.exists()
 
 

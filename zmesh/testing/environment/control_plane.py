@@ -42,8 +42,7 @@ from zmesh.registry.protocol.messages import (
     SendToAll,
     SendToNode,
 )
-from zmesh.security import fingerprint_of
-from zmesh.security.crypto.keys import z85_encode
+from zmesh.security.crypto.keys import fingerprint_of, z85_encode
 from zmesh.testing.authority import SimulatedRulings
 from zmesh.testing.connections import Stream
 from zmesh.testing.world import Host, MachineProcess
