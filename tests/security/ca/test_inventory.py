@@ -94,7 +94,7 @@ def test_a_holder_refuses_the_invitation_of_a_machine_that_another_has_revoked(t
     for_five = invite(vault, 5)
     laptop = join(tmp_path, vault, for_five, "laptop")
     outcome = desk.administration().revoke("laptop", certificate_of(laptop), NOW)
-    assert (outcome.withdrawn, len(outcome.warnings)) == ((), 1)
+    assert (outcome.withdrawn, outcome.warnings) == ((), ())
     tell(desk, vault)
     with pytest.raises(InvitationError, match="withdrawn"):
         join(tmp_path, vault, for_five, "thief")

@@ -78,8 +78,6 @@ class RulingExchange:
         self._remove = remove
         self._detector = detector
         self._store = store
-        # The last digest that each neighbour has sent.
-        self.digests: BoundedCache[str, int] = BoundedCache(MAX_TRACKED)
         # For each neighbour, the time of the last exchange, and the backoff after it.
         self._exchanged: BoundedCache[str, tuple[float, float]] = BoundedCache(MAX_TRACKED)
         self._has_reported_own = False
@@ -95,7 +93,6 @@ class RulingExchange:
         if neighbour is not None:
             # Heartbeats that repeat this value can skip this method.
             neighbour.synced_rulings_digest = digest if digest == self._store.digest else OUT_OF_SYNC
-        self.digests.put(sender, digest)
         if digest == self._store.digest:
             self._exchanged.pop(sender, None)
         else:
@@ -111,7 +108,6 @@ class RulingExchange:
 
     def received(self, sender: str, update: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
-        self.digests.put(sender, update.digest)
         self.spread(self._store.merge(update.rulings), sender)
         if update.wants_answer and update.digest != self._store.digest:
             self.state.send(sender, RulingUpdate(self._store.digest, self._store.data()))

@@ -8,12 +8,11 @@ import pytest
 
 from tests.subjects import revocation
 from tests.subjects.revocation import RevocationMesh, RevocationSubject, WideRevocationSubject
-from tests.support.census import components_of
 from zmesh.base.config import MembershipSettings
 from zmesh.registry.protocol.handshake import AdmissionDelay
 from zmesh.registry.protocol.membership import Membership
-from zmesh.registry.protocol.messages import MembershipEffect, MembershipMessage, RulingUpdate, ViewRequest
-from zmesh.registry.protocol.ruling_gossip import MAX_TRACKED, RulingExchange
+from zmesh.registry.protocol.messages import MembershipEffect, MembershipMessage, ViewRequest
+from zmesh.registry.protocol.ruling_gossip import RulingExchange
 from zmesh.testing.conditions import LAN, between
 from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -29,14 +28,6 @@ def test_every_member_learns_of_a_revocation_and_excludes_the_node(seed: int) ->
 @pytest.mark.parametrize("seed", range(4))
 def test_revocations_spread_in_wide_meshes_too(seed: int) -> None:
     assert run_trial(draw_scenario(WideRevocationSubject.settings, seed), WideRevocationSubject).failure == ""
-
-
-def test_digests_from_ruling_updates_stay_within_their_limit() -> None:
-    (exchange,) = [each for each in components_of(three().node("n0").machine) if isinstance(each, RulingExchange)]
-    for number in range(3 * MAX_TRACKED):
-        exchange.received(f"visitor{number}", RulingUpdate(7, ()))
-        assert exchange.digests[f"visitor{number}"] == 7
-        assert len(exchange.digests) <= MAX_TRACKED
 
 
 # -- each rule switched off, so that its scenario fails ----------------------------------------------------------------
@@ -57,7 +48,7 @@ class NotAsking(RulingExchange):
     """Does not compare digests."""
 
     def process_digest(self, sender: str, digest: int) -> None:
-        self.digests[sender] = digest
+        pass
 
 
 @pytest.mark.parametrize("exchange", [RulingExchange, NotAsking])
