@@ -20,6 +20,7 @@ from typing import Any, Final
 from harness import runner
 from harness.runner import Contender, Goal, Measured, Results, run_script, seeded
 
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.protocol.frames import TopicRecordGroup, VersionedTopicFrame, encode
 from zmesh.messaging.protocol.trees.codec import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
 from zmesh.messaging.protocol.trees.overlay import TRY_S, Overlay, Rings
@@ -91,7 +92,7 @@ class TreeNode(Process):
 
     def publish(self, now: float) -> None:
         first = self.machine.own.expected
-        topic_frame = VersionedTopicFrame(1, 1, first, 0, [TopicRecordGroup(7, [PAYLOAD])])
+        topic_frame = VersionedTopicFrame(PROTOCOL_VERSION, 1, first, 0, [TopicRecordGroup(7, [PAYLOAD])])
         data = SignedFrame(TREE_TOPIC + encode(topic_frame), SIGNATURE, topic_frame)
         self.mesh.times[self.host.name, first] = [self.mesh.world.now]
         self._apply(now, self.machine.publish(now, 1, len(data.published), data))

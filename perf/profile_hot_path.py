@@ -22,8 +22,9 @@ from harness.runner import add_number, loop_names, run_script, script_parser
 from harness.usage import time_calls
 from throughput import ONE_WAY, run_one_way
 
-from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
+from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import now_ms
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession
@@ -41,7 +42,7 @@ SENDER, RECEIVER = 2, 1  # agent ids
 
 def new_frame(runs: list[RecordGroup]) -> Frame:
     """Build a frame from record groups, as a link does."""
-    return Frame(WIRE_VERSION, 1, 1, 1, 1, WINDOW_BYTES, now_ms(), 0, runs)
+    return Frame(PROTOCOL_VERSION, 1, 1, 1, 1, WINDOW_BYTES, now_ms(), 0, runs)
 
 
 class HotPath:

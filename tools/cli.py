@@ -17,7 +17,7 @@ import sys
 import textwrap
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import zmesh
 import zmesh.tools.admin.authority
@@ -39,7 +39,7 @@ import zmesh.tools.commands.monitoring
 import zmesh.tools.commands.state
 import zmesh.tools.commands.state_files
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
-from zmesh.errors import ConfigurationError, Refused, RequestTimeout, UnknownAgent
+from zmesh.errors import ConfigurationError, Refused, UnknownAgent
 from zmesh.tools.admin.audit import audited
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import (
@@ -234,6 +234,12 @@ async def _run_as_client(
     return await stop.unless_set(act()) or False
 
 
+# These kinds of incidents explain why a command has met no node.
+REFUSAL_KINDS: Final = ("refused_by_peer", "refused_certificate", "foreign_mesh", "not_dialled", "wrong_version")
+# After a node of another version has answered, one of this version gets at most this long to answer too.
+MISMATCH_CHECK_S: Final = 2.0
+
+
 class NoNodeAnswered(UnknownAgent):
     """No node of the mesh answered."""
 
@@ -248,7 +254,7 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
     refusals: list[Incident] = []
     watching = asyncio.create_task(_watch_refusals(network, refusals))
     try:
-        has_peer = await _join_and_wait_for_peer(network, timeout_s)
+        has_peer = await _join_and_wait_for_peer(network, timeout_s, refusals)
         if not has_peer:
             raise _join_error(config, timeout_s, refusals)
         yield network
@@ -280,18 +286,21 @@ def _join_error(config: NetworkConfig, timeout_s: float, refusals: Sequence[Inci
 
 async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> None:
     """Collect the incidents that explain why no node was found, such as a wrong clock."""
-    kinds = zmesh.IncidentKind
     async for incident in network.incidents():
-        if incident.kind in (kinds.REFUSED_BY_PEER, kinds.REFUSED_CERTIFICATE, kinds.FOREIGN_MESH, kinds.NOT_DIALLED):
+        if incident.kind in REFUSAL_KINDS:
             refusals.append(incident)
 
 
-async def _join_and_wait_for_peer(network: AgentNetwork, timeout_s: float) -> bool:
+async def _join_and_wait_for_peer(network: AgentNetwork, timeout_s: float, refusals: Sequence[Incident]) -> bool:
+    """Return whether a node was met. The wait ends early if a node of another version has answered, and no other."""
     try:
         async with asyncio.timeout(timeout_s):
             await network.join_network()
-            await network.registry.table.wait_for_peer(timeout_s)
-    except (TimeoutError, RequestTimeout):
+            table = network.registry.table
+            while not await table.wait_at_most(lambda: len(table.records_up()) > 1, MISMATCH_CHECK_S, "no peer is up"):
+                if any(refusal.kind == zmesh.IncidentKind.WRONG_VERSION for refusal in refusals):
+                    return False
+    except TimeoutError:
         return False
     return True
 

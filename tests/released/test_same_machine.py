@@ -79,8 +79,8 @@ def test_a_node_refuses_to_start_beside_a_released_one_until_that_has_ended(rele
             refused = run("zmesh-node", *arguments, home=home)
             assert refused.returncode == 2
             assert refused.stderr.decode() == (
-                f"zmesh-node: {process} {OLD}, but this node runs 0.12, and a mesh runs one version. Stop {process}, "
-                "upgrade zmesh there, and start it again\n"
+                f"zmesh-node: {process} {OLD}, but this node runs 0.12, and a mesh runs one version. "
+                f"To upgrade {process}, stop zmesh there, install 0.12, and start it again\n"
             )
         assert contents(home) == before
     # The node was killed, so its announcement is still there.
@@ -137,6 +137,22 @@ def test_doctor_names_a_released_node_that_was_started_beside_todays(release, ho
         assert doctor.returncode == 1
         assert f"(process {pid_of(home, 'desk/late')}) {OLD}" in doctor.stdout.decode()
         assert run("zmesh", "request", "echo", "hi", home=home).stdout == b"hi"
+
+
+def test_commands_name_a_released_machine_that_refuses_them(release, home, tmp_path):
+    laptop = tmp_path / "laptop"
+    mismatch = f"{OLD}, but machine laptop runs 0.12"
+    with node_of(release, home, "--name", "desk"):
+        invitation = run_with(release, home, command("zmesh", "invite")).stdout.strip()
+        with node_of(ROOT, laptop, "--name", "laptop", "--join", invitation) as node:
+            assert mismatch in node.event("incident", kind="wrong_version")["reason"]
+            assert run("zmesh", "doctor", home=laptop).stdout.count(mismatch.encode()) == 1
+
+        # Without a node on their machine, commands join as clients. Only the refusal can end this timeout in time.
+        members = run("zmesh", "members", "--timeout", str(10 * PATIENCE_S), home=laptop)
+        assert members.returncode == 3
+        assert f"{OLD}, but machine laptop" in members.stderr.decode()
+        assert OLD.encode() in run("zmesh", "doctor", "--timeout", "3", home=laptop).stdout
 
 
 def install(link: Path, source: Path):

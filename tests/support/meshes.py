@@ -14,13 +14,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-from msgspec.structs import replace
-
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, Test, config
 from zmesh.base.model import message_sources, now_ms
-from zmesh.node import own_record
 from zmesh.testing import Host, Place, Process, Simulation, direct
 from zmesh.testing.environment.node import SimulatedPlanes
 
@@ -68,12 +64,6 @@ class SimulatedMesh(Mesh):
         network = zmesh.AgentNetwork(self._config(node_id, settings), world.host(node_id).process.planes)
         self.nodes.append(network)
         return network
-
-    async def older_node(self, node_id: str) -> zmesh.AgentNetwork:
-        """Start a node whose record has no protocol revision, so that others serve it in the old way."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(own_record, "replace", lambda old, **new: replace(old, **new | {"protocol_revision": 0}))
-            return await self.node(node_id)
 
     def program(self, node_id: str, main: Callable[[zmesh.AgentNetwork], Awaitable[object]]) -> Host:
         """Start a node that can be paused and killed. It joins, runs ``main``, and stays."""

@@ -3,7 +3,7 @@
 A *record* is one message, request or reply, and a *frame* is a batch of records that are sent together. *Credit* is the
 number of bytes that a sender may send before the receiver allows more.
 
-Both ends of a link enforce the limits, so a change needs a new wire version.
+Both ends of a link enforce the limits, so a change needs a new protocol version.
 
 The module also has ``DefaultTimeout``, which marks a time limit as a default.
 """
@@ -14,8 +14,6 @@ from typing import Final
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
-
-WIRE_VERSION: Final = 1
 
 # A frame is sent when it reaches this size. That is about 800 small messages, which take the receiver's event loop less
 # than 1 ms. During a burst of larger messages, a link lets its frames grow beyond this size.

@@ -77,24 +77,16 @@ class OwnRecord:
             strong=strong,
             voter_preference=_voter_preference_of(self._config, self.current),
             voter_count=self._config.voter_count or 0,
-            replicas=(),
             has_unshared_writes=has_unshared_writes,
             busy_limit_s=_busy_limit_s(self._config.hang_timeout_s or inf),
         )
-        # These fields tell peers which features this version of zmesh has.
-        record = replace(
+        # These fields never change afterwards.
+        self.current = replace(
             record,
-            supports_rulings=True,
-            supports_unicast_repairs=True,
-            supports_session_keys=True,
-            supports_durable_spans=True,
-            places_by_machine=True,
-            supports_observers=True,
+            max_unicast_bytes=self._config.max_message_bytes,
             revives_siblings=revives_siblings,
             is_revived=self._home.is_revived,
-            protocol_revision=11,  # Version 0.N of zmesh has revision N.
         )
-        self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
         self._registry.table.add_self(self.current, host, self._home.identity.fingerprint)
 
@@ -155,7 +147,7 @@ class OwnRecord:
         self.change(maintenance=is_on)
 
     def set_leaving(self) -> None:
-        """Announce that this node's handlers have stopped for good. Earlier versions understand only maintenance."""
+        """Announce that this node's handlers have stopped for good. Maintenance keeps new work away."""
         # The node's own last sends must not fail for want of an active agent.
         self._registry.table.index.use_as_last_resort(self.current.node_id)
         self.change(is_leaving=True, maintenance=True)

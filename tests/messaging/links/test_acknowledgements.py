@@ -6,8 +6,9 @@ import pytest
 
 from tests.messaging.links.test_link import Bench
 from tests.support.meshes import simulated
-from zmesh.base.limits import KIB, MIB, WIRE_VERSION
+from zmesh.base.limits import KIB, MIB
 from zmesh.base.model import Overflow
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.mailboxes.backlog import BUFFERED_WINDOWS
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, encode
 
@@ -34,7 +35,7 @@ class Receiver(Bench):
         groups = [
             RecordGroup(kind, to, 7, 1, 1, 0, [bytes(size)], [1] if kind is Kind.REPLY else None) for kind in kinds
         ]
-        frame = Frame(WIRE_VERSION, 5, 1, self.link.received_below, 1, MIB, 0, 0, groups)
+        frame = Frame(PROTOCOL_VERSION, 5, 1, self.link.received_below, 1, MIB, 0, 0, groups)
         asyncio.get_running_loop().call_soon(self.plane.links.receive_frame, "b", encode(frame), None)
 
     async def acknowledges_after(self, delay_s):

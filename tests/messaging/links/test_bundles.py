@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from tests.messaging.links.test_link import Bench, run
-from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB, WIRE_VERSION
+from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB
 from zmesh.base.model import Overflow
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.links.inbound_session import MAX_PINNED_BUNDLES
 from zmesh.messaging.links.large_payloads import BUNDLED_BYTES, BURST_AFTER, BURST_FRAME_BYTES
@@ -99,7 +100,7 @@ def test_only_a_peer_that_accepts_bundles_of_this_session_gets_them(session: int
     async def steps(bench: Bench) -> None:
         link = bench.send(b"first")
         bench.cables[0].plug_in()
-        ack = Frame(WIRE_VERSION, 5, session, 0, 2, 1 << 20, 0, 0, [])
+        ack = Frame(PROTOCOL_VERSION, 5, session, 0, 2, 1 << 20, 0, 0, [])
         bench.plane.links.receive_frame("b", encode(ack if bundle is None else with_bundle(ack, bundle)), None)
         for _ in range(3 * BURST_AFTER):
             await link.send_large(Route(link, Kind.MESSAGE, 9, 7, 1, 1, 0), bytes(SIZE))
@@ -150,7 +151,7 @@ def test_a_bundle_is_sent_again_over_a_new_connection() -> None:
 )
 def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, reason: str) -> None:
     async def steps(bench: Bench) -> None:
-        frame = Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"", b""])])
+        frame = Frame(PROTOCOL_VERSION, 5, 0, 1, 1, 0, 0, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"", b""])])
         with pytest.raises(ProtocolViolation) as refused:
             bench.plane.links.receive_frame("b", encode(with_bundle(frame, sizes)), bytes(attached) or None)
         assert refused.value.reason == reason
@@ -167,7 +168,7 @@ def test_each_agent_is_charged_for_its_own_part_of_a_large_frame() -> None:
             RecordGroup(Kind.MESSAGE, 8, 7, 1, 1, 0, [b"small"] * 99),
         ]
         size = 1 << 18
-        frame = with_bundle(Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, runs), [size])
+        frame = with_bundle(Frame(PROTOCOL_VERSION, 5, 0, 1, 1, 0, 0, 0, runs), [size])
         bench.plane.links.receive_frame("b", encode(frame), bytes(size))
         assert bench.plane.mailboxes[9].backlog.first().credit_bytes >= size
 
@@ -217,7 +218,9 @@ def test_bundles_grow_to_one_mib_only_within_a_machine(
 def test_the_transport_reads_further_acknowledgements_before_a_waiting_sender_continues() -> None:
     async def steps(bench: Bench) -> None:
         def grant(limit: int) -> bool:
-            return bench.plane.links.receive_frame("b", encode(Frame(WIRE_VERSION, 5, 1, 0, 1, limit, 0, 0, [])), None)
+            return bench.plane.links.receive_frame(
+                "b", encode(Frame(PROTOCOL_VERSION, 5, 1, 0, 1, limit, 0, 0, [])), None
+            )
 
         link = bench.send(b"first")
         bench.cables[0].plug_in()

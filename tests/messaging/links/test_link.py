@@ -9,8 +9,8 @@ from typing import Any
 
 from tests.support.real_meshes import PATIENCE_S
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.limits import WIRE_VERSION
 from zmesh.base.model import Overflow
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
@@ -87,7 +87,9 @@ class Bench:
     def receive(self, number: int, payload: bytes) -> None:
         """A message of the session that node "b" has begun with the first link."""
         run = RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [payload])
-        self.plane.links.receive_frame("b", encode(Frame(WIRE_VERSION, 5, 1, number, 1, 1 << 20, 0, 0, [run])), None)
+        self.plane.links.receive_frame(
+            "b", encode(Frame(PROTOCOL_VERSION, 5, 1, number, 1, 1 << 20, 0, 0, [run])), None
+        )
 
     def send(self, payload: bytes, ttl_ms: int = 0) -> Link:
         link = self.plane.links.link_to_incarnation("b", 1)

@@ -21,7 +21,7 @@ from perf.harness.servers import node_port
 from zmesh.base.config import PRESETS, Timings
 from zmesh.base.incidents import Incident
 from zmesh.base.model import now_ms
-from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord, RelayPart
+from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PeerNotice
 from zmesh.security.ca.authority import Authority
@@ -161,7 +161,7 @@ class Node:
         authority: Authority | None = None,
         incarnation: int | None = None,
         machine: str = "",
-        relay_part: RelayPart = RelayPart.OFFERS,
+        offers_relay: bool = True,
     ) -> None:
         self.identity = identity
         self.name = identity.node_id
@@ -197,7 +197,7 @@ class Node:
             data_port=self.port + 2,
             publish_port=self.port + 3,
             agents=(AgentRecord(7, ("echo",), {"of": self.name}),),
-            relay_part=relay_part,
+            offers_relay=offers_relay,
         )
         self._is_open = True
         self.plane.start(self.sockets, self.record)

@@ -21,7 +21,7 @@ from tests.node.control.mesh import (
     wait_until_heard,
 )
 from zmesh.base.model import now_ms
-from zmesh.base.records import Alive, NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of
+from zmesh.base.records import Alive, NodeRecord, RelayAddress, addresses_of, contact_of
 from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
@@ -255,7 +255,7 @@ def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firew
             blamed.append("one_sided" in problems(server).keys() - before)
 
     monkeypatch.setattr(MembershipDriver, "handshake_failed", while_it_is_heard)
-    server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), relay_part=RelayPart.DECLINES)
+    server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), offers_relay=False)
     laptop = start("laptop", hosts=NOWHERE * 2, port=server.port)  # a single host would need no handshake
     laptop.plane.dial([(NOWHERE[0], server.port)], True)
     wait_for(lambda: blamed, "the server has dialled itself")
@@ -274,7 +274,7 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
 
 @pytest.mark.slow
 def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
-    server = start("server", relay_part=RelayPart.DECLINES)
+    server = start("server", offers_relay=False)
     laptop = start("laptop", hosts=NOWHERE)
     laptop.dial(server)
     wait_for(lambda: "--no-relay" in problems(laptop).get("not_dialled", ""), "the laptop says why")

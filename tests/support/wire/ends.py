@@ -12,7 +12,7 @@ from zmesh.errors import ProtocolViolation
 
 
 def check_ends(decode: Callable[[bytes], Any], data: bytes, meaning: Sequence[Any]) -> None:
-    """A message that is cut, or followed by another byte, is refused. Elements of a later version are skipped."""
+    """A message that is cut, or followed by another byte, is refused. Surplus elements are skipped."""
     for end in range(len(data)):
         with pytest.raises(ProtocolViolation):
             decode(data[:end])

@@ -38,7 +38,7 @@ RIGHT_IN_RUN: list[tuple[int, Any]] = [(1, MAX_U64), (2, MAX_U64), (7, None), (8
 
 def frame(*, first: int = 1, ack: int = 1, flags: int = 0, session: int = 1, runs: Any = (RUN,)) -> list[Any]:
     """A frame as docs/spec/03-data-plane.md has it, before it is encoded."""
-    return [1, session, 0, first, ack, 1 << 22, now_ms(), flags, list(runs), None, None]
+    return [PROTOCOL_VERSION, session, 0, first, ack, 1 << 22, now_ms(), flags, list(runs), None, None]
 
 
 def changed(what: list[Any], index: int, value: Any) -> list[Any]:
@@ -66,7 +66,7 @@ def malformed_frames() -> Iterator[tuple[bytes, ...]]:
 
 
 def frames_of_other_versions() -> Iterator[tuple[bytes, ...]]:
-    for version in (0, 2, 99, -1, MAX_U64):
+    for version in (0, 1, 99, -1, MAX_U64):
         yield (msgpack.packb(changed(frame(), 0, version)),)
         yield (msgpack.packb([version, "of", {"another": "shape"}]),)
 

@@ -32,10 +32,10 @@ from zmesh.base.limits import (
     MAX_TRACE_HEADERS,
     MAX_TTL_MS,
     MESSAGE_ID_BYTES,
-    WIRE_VERSION,
 )
 from zmesh.base.model import Encoding, is_number
 from zmesh.base.records import RecentAgents
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.messaging.protocol.progress import Progress as Progress
 
@@ -53,8 +53,7 @@ WireNumber = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 WireTimestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
 # An agent id needs no upper bound here, because MessagePack limits integers to 64 bits.
 WireAgentId = Annotated[int, Meta(ge=0)]
-# This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Only nodes that announce
-# ``has_policies`` understand the offset.
+# This offset is added to ``message_type`` to mark a message as end-to-end encrypted.
 SEALED: Final = 6
 # The plain message types are 0 to 5.
 WireMessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
@@ -407,7 +406,7 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
         frame = _frame_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise _undecodable(data, error) from None
-    if frame.version != WIRE_VERSION:
+    if frame.version != PROTOCOL_VERSION:
         raise _wrong_version(frame.version)
     record_groups = frame.record_groups
     # For speed, each check is called only if the frame has one of the rare features that the check is about.
@@ -428,20 +427,21 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
 
 
 def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
-    """Return the error for a frame that could not be decoded. If the wire version differs, the error says so."""
+    """Return the error for a frame that could not be decoded. If the protocol version differs, the error says so."""
     try:
         version = _version_decoder.decode(data).version
     except (msgspec.MsgspecError, ValueError, RecursionError):
         # Not even the version can be read.
         return ProtocolViolation("malformed_frame", str(error))
-    if version != WIRE_VERSION:
+    if version != PROTOCOL_VERSION:
         return _wrong_version(version)
     return ProtocolViolation("malformed_frame", str(error))
 
 
 def _wrong_version(version: int) -> ProtocolViolation:
     return ProtocolViolation(
-        "wrong_version", f"received a frame of wire version {version}, but this node uses version {WIRE_VERSION}"
+        "wrong_version",
+        f"received a frame of protocol version {version}, but this node uses version {PROTOCOL_VERSION}",
     )
 
 
@@ -603,7 +603,7 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
         frame: ReceivedTopicFrame = _topic_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise _undecodable(data, error) from None
-    if frame.version != WIRE_VERSION:
+    if frame.version != PROTOCOL_VERSION:
         raise _wrong_version(frame.version)
     count = 0
     for record_group in frame.record_groups:
@@ -674,9 +674,10 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
         page = _retained_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_frame", f"invalid page of retained messages: {error}") from None
-    if page.version != WIRE_VERSION:
+    if page.version != PROTOCOL_VERSION:
         raise ProtocolViolation(
-            "wrong_version", f"unsupported wire version: received a page of retained messages of version {page.version}"
+            "wrong_version",
+            f"unsupported protocol version: received a page of retained messages of version {page.version}",
         )
     numbers = [page.first - 1, *(record.number for record in page.records), page.until]
     if any(after <= before for before, after in pairwise(numbers)):

@@ -3,7 +3,7 @@
 For the control thread. docs/design/21-relays.md explains it, and ``nat_traversal.py`` has the side that asks.
 
 A *contact* has a node's name and addresses, of which ``introduction_port`` is its first port. A *check* is a trial
-connection to those addresses. In a node's record, ``relay_part`` says whether the node offers to be a relay, and
+connection to those addresses. In a node's record, ``offers_relay`` says whether the node offers to be a relay, and
 ``via`` lists the relays through which it is reached.
 """
 
@@ -20,7 +20,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.records import Contact, NodeRecord, RelayPart
+from zmesh.base.records import Contact, NodeRecord
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
@@ -81,7 +81,7 @@ class DialBackService:
         a success, or None if the check was skipped or inconclusive.
         """
         contact = request.contact
-        offers = self._membership.record.relay_part == RelayPart.OFFERS
+        offers = self._membership.record.offers_relay
         if request.question == RelayQuestion.RELAY:
             offset = self._open_port() if offers else 0
             reply(DialBack(offers_relay=offers, offset=offset))
@@ -156,7 +156,7 @@ class DialBackService:
                 f"this node cannot connect through its relay {relays[0]}: make all ten ports of that node reachable "
                 "from here"
             )
-        elif own.relay_part != RelayPart.OFFERS:
+        elif not own.offers_relay:
             remedy = (
                 "this node is not a relay: restart it without --no-relay, or start another node that both can reach"
             )
@@ -281,4 +281,4 @@ class DirectPathFinder:
 
 def relaying(members: MembershipDriver) -> Iterator[NodeRecord]:
     """The records of the other members that offer to relay, and need no relay themselves."""
-    return (record for record in members.records() if record.relay_part == RelayPart.OFFERS and not record.via)
+    return (record for record in members.records() if record.offers_relay and not record.via)

@@ -6,7 +6,7 @@ This runs on the control thread. See docs/design/21-relays.md.
 direct addresses, tries its relays, and sends it a report through a third node, until one path works.
 
 Two fields of a member's ``NodeRecord`` matter here. ``via`` lists the relays through which the member can be reached.
-``relay_part`` is ``OFFERS`` if the member relays for others.
+``offers_relay`` is true if the member relays for others.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import now_ms
 from zmesh.base.process.open_files import is_near_file_limit
-from zmesh.base.records import Contact, NodeRecord, RelayPart, addresses_of, contact_of
+from zmesh.base.records import Contact, NodeRecord, addresses_of, contact_of
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
@@ -173,7 +173,7 @@ class PathRepair:
     def _relays(self, target: str, preferred: Contact | None = None) -> tuple[Contact, ...]:
         """Return relays for a path to ``target``, the best first. ``preferred`` leads the list if it is usable."""
         ranked = self.intermediaries(target)
-        offering = {record.node_id for record in self._membership.records() if record.relay_part == RelayPart.OFFERS}
+        offering = {record.node_id for record in self._membership.records() if record.offers_relay}
         usable: dict[str, Contact] = {}
         for contact in itertools.chain([preferred] if preferred else [], ranked):
             is_relayed = contact.node_id in self._links.relayed
@@ -186,7 +186,7 @@ class PathRepair:
         relays = self._relays(effect.target, effect.intermediary)
         # The report has the answer that the target would get if it asked this node to dial it back: the failure, and
         # the relays that this node can reach.
-        answer = DialBack(effect.failure[:MAX_DETAIL], relays, own.relay_part == RelayPart.OFFERS)
+        answer = DialBack(effect.failure[:MAX_DETAIL], relays, own.offers_relay)
         report = PathReport(contact_of(own), effect.target, answer, effect.is_lasting)
         self._nat_traversal.send_report(effect.intermediary, report)
 
@@ -258,7 +258,7 @@ class PathRepair:
                 record.node_id in silent,
                 self._links.connected_route(record.node_id) is None,
                 record.machine == own.machine,
-                record.relay_part != RelayPart.OFFERS,
+                not record.offers_relay,
                 record.node_id not in relays,
                 bool(record.via),
             )
@@ -313,7 +313,7 @@ class PathRepair:
             self._known_relays = None
             return
         records = self._membership.records()
-        relays = {(record.node_id, record.incarnation) for record in records if record.relay_part == RelayPart.OFFERS}
+        relays = {(record.node_id, record.incarnation) for record in records if record.offers_relay}
         if self._known_relays is not None and not relays <= self._known_relays:
             self._search.relay_added(self._clock())
         self._known_relays = relays

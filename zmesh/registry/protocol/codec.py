@@ -66,7 +66,7 @@ class _FrameCodec(Generic[_M]):
             )
         if data[:1] != self._version:
             raise ProtocolViolation(
-                "wrong_version", f"unsupported wire version: the frame starts with {data[:1].hex() or 'nothing'}"
+                "wrong_version", f"unsupported protocol version: the frame starts with {data[:1].hex() or 'nothing'}"
             )
         try:
             message: _M = self._decoder.decode(memoryview(data)[1:])

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, RelayPart, Statement, contact_of
+from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.node.control.member_events import MemberNotices
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, StandingNotice
@@ -78,14 +78,6 @@ def make_record(node_id: str, incarnation: int, address: str, version: int = 1) 
         control_port=CONTROL_PORT,
         data_port=DATA_PORT,
         publish_port=PUBLISH_PORT,
-        has_policies=True,
-        supports_activity=True,
-        supports_audit=True,
-        supports_rulings=True,
-        sparse_heartbeats=True,
-        relay_part=RelayPart.DECLINES,
-        replicas=(),
-        protocol_revision=11,
     )
 
 

@@ -11,6 +11,7 @@ import pytest
 import zmesh
 from tests.registry.real.test_wide_meshes import WideMesh, heard_by, wide_mesh
 from tests.support.real_meshes import PATIENCE_S, Ear, in_loop, link_of, near_size, node_of, until
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.trees.codec import TREE_TOPIC, SignedFrame, encode_tree
@@ -106,7 +107,7 @@ async def _pass_on_a_forgery(mesh: WideMesh) -> tuple[Ear, zmesh.AgentNetwork]:
         ear.heard.clear()
     victim = next(name for name in liar.neighbours if name != "n3")
     incarnation = _incarnation(mesh, 3)
-    topic_frame = TopicFrame(1, incarnation, 1, 0, [TopicRecordGroup(3, [b"send money"])])
+    topic_frame = TopicFrame(PROTOCOL_VERSION, incarnation, 1, 0, [TopicRecordGroup(3, [b"send money"])])
     published = TREE_TOPIC + encode(topic_frame)
     data = SignedFrame(published, liar.signer.sign(published), topic_frame)
     frame = BroadcastFrame("n3", incarnation, 1, 1, len(published), data)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from tests.support.wire.sent import frame_as_sent, topic_frame_as_sent
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS
 from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
@@ -72,7 +73,7 @@ def frames(draw: st.DrawFn) -> Frame:
     carried = draw(st.lists(runs(), max_size=4))
     flags = draw(st.sampled_from([0, FLAG_REWIND, FLAG_ACK_NOW, FLAG_REWIND | FLAG_ACK_NOW]))
     return Frame(
-        1,
+        PROTOCOL_VERSION,
         draw(NUMBERS),
         draw(NUMBERS),
         draw(st.integers(1, MAX_NUMBER)) if carried else 0,
@@ -99,7 +100,7 @@ TOPIC_RUNS = st.lists(st.builds(TopicRecordGroup, AGENTS, PAYLOADS), min_size=1,
 
 
 @settings(max_examples=40)
-@given(st.builds(TopicFrame, st.just(1), NUMBERS, st.integers(1, MAX_NUMBER), TIMES, TOPIC_RUNS))
+@given(st.builds(TopicFrame, st.just(PROTOCOL_VERSION), NUMBERS, st.integers(1, MAX_NUMBER), TIMES, TOPIC_RUNS))
 def test_every_topic_frame_comes_back(frame: TopicFrame) -> None:
     data = encode(frame)
     assert topic_frame_as_sent(decode_topic_frame(data)) == frame
@@ -107,7 +108,7 @@ def test_every_topic_frame_comes_back(frame: TopicFrame) -> None:
 
 
 def frame_of(*carried: RecordGroup, first: int = 1, flags: int = 0) -> bytes:
-    return encode(Frame(1, 10, 11, first, 1, 1000, 0, flags, list(carried)))
+    return encode(Frame(PROTOCOL_VERSION, 10, 11, first, 1, 1000, 0, flags, list(carried)))
 
 
 def plain_run(*payloads: bytes, part: tuple[int, int] | None = None) -> RecordGroup:
@@ -150,7 +151,7 @@ def test_a_part_lies_inside_its_message(part: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("topic", [b"", b"*", bytes(GROUP_NAME_BYTES + 3)])
 def test_a_control_message_names_a_topic_that_can_be(topic: bytes) -> None:
-    frame = Frame(1, 10, 11, 0, 1, 1000, 0, 0, [], [TopicControl(TopicControlKind.TAIL, topic, 1, 1)])
+    frame = Frame(PROTOCOL_VERSION, 10, 11, 0, 1, 1000, 0, 0, [], [TopicControl(TopicControlKind.TAIL, topic, 1, 1)])
     with pytest.raises(ProtocolViolation):
         decode_frame(encode(frame))
 

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     BroadcastOptions,
@@ -36,7 +37,7 @@ WHOLE: dict[str, tuple[Decoder, bytes]] = {
         decode_frame,
         encode(
             Frame(
-                1,
+                PROTOCOL_VERSION,
                 10,
                 11,
                 5,
@@ -50,13 +51,23 @@ WHOLE: dict[str, tuple[Decoder, bytes]] = {
     ),
     "reply": (
         decode_frame,
-        encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.REPLY, 9, 7, 3, 1, 0, [b"a"], [4])])),
+        encode(
+            Frame(PROTOCOL_VERSION, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.REPLY, 9, 7, 3, 1, 0, [b"a"], [4])])
+        ),
     ),
     "chunk": (
         decode_frame,
         encode(
             Frame(
-                1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.REQUEST, 9, 7, 2, 1, 0, [], part=(1 << 21, 1 << 20))]
+                PROTOCOL_VERSION,
+                10,
+                11,
+                5,
+                3,
+                1 << 22,
+                99,
+                0,
+                [RecordGroup(Kind.REQUEST, 9, 7, 2, 1, 0, [], part=(1 << 21, 1 << 20))],
             )
         ),
     ),
@@ -64,7 +75,7 @@ WHOLE: dict[str, tuple[Decoder, bytes]] = {
         decode_frame,
         encode(
             Frame(
-                1,
+                PROTOCOL_VERSION,
                 10,
                 11,
                 0,
@@ -78,11 +89,16 @@ WHOLE: dict[str, tuple[Decoder, bytes]] = {
             )
         ),
     ),
-    "topic": (decode_topic_frame, encode(TopicFrame(1, 10, 5, 99, [TopicRecordGroup(7, [b"a", b"bc"])]))),
+    "topic": (
+        decode_topic_frame,
+        encode(TopicFrame(PROTOCOL_VERSION, 10, 5, 99, [TopicRecordGroup(7, [b"a", b"bc"])])),
+    ),
     "terms": (
         decode_topic_frame,
         encode(
-            TopicFrameWithOptions(1, 10, 5, 99, [TopicRecordGroup(7, [b"a"])], BroadcastOptions("x", 98, 5, 3, 1000))
+            TopicFrameWithOptions(
+                PROTOCOL_VERSION, 10, 5, 99, [TopicRecordGroup(7, [b"a"])], BroadcastOptions("x", 98, 5, 3, 1000)
+            )
         ),
     ),
     "failure": (decode_failure, encode_failure("ValueError", "no")),
@@ -202,7 +218,9 @@ def test_a_bomb_in_any_place_is_refused(name: str, bomb: bytes) -> None:
 def test_the_largest_part_of_nothing_but_records_is_decoded() -> None:
     """As many records as fit: a receiver's work is bounded by the part's size."""
     payloads = [b""] * ((MAX_PART_BYTES - 100) // 2)
-    frame = encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, payloads)]))
+    frame = encode(
+        Frame(PROTOCOL_VERSION, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, payloads)])
+    )
     assert len(frame) <= MAX_PART_BYTES
     decoded = decode_frame(frame)
     assert len(decoded.record_groups[0].payloads) == len(payloads)

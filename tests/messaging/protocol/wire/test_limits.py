@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from zmesh.base import limits
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, TopicFrame, TopicRecordGroup, encode
 
 SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "03-data-plane.md").read_text(encoding="utf-8")
@@ -39,7 +40,7 @@ def test_the_page_says_what_the_code_does(name: str, value: int) -> None:
 
 def _encoded(payloads: list[bytes]) -> int:
     run = RecordGroup(Kind.REPLY, GREATEST, GREATEST, 5, 3, limits.MAX_TTL_MS, payloads, [GREATEST] * len(payloads))
-    return len(encode(Frame(1, *[GREATEST] * 6, 7, [run])))
+    return len(encode(Frame(PROTOCOL_VERSION, *[GREATEST] * 6, 7, [run])))
 
 
 @pytest.mark.parametrize("size", [0, 1, 64, 1000, 30_000])
@@ -64,9 +65,9 @@ def test_a_published_frame_that_its_last_payload_overfills_is_a_part_and_so_is_i
     runs = [TopicRecordGroup(GREATEST, payloads), TopicRecordGroup(GREATEST, [bytes(limits.ATTACHMENT_BYTES)])]
     topic = b"g" + bytes(limits.GROUP_NAME_BYTES) + b"\0"
     assert len(topic) == limits.MAX_TOPIC_BYTES
-    published = topic + encode(TopicFrame(1, GREATEST, GREATEST, GREATEST, runs))
+    published = topic + encode(TopicFrame(PROTOCOL_VERSION, GREATEST, GREATEST, GREATEST, runs))
     assert len(published) + CURVE_BYTES < limits.MAX_PART_BYTES
-    repair = encode(Frame(1, *[GREATEST] * 2, 0, *[GREATEST] * 3, 0, [], None, [published]))
+    repair = encode(Frame(PROTOCOL_VERSION, *[GREATEST] * 2, 0, *[GREATEST] * 3, 0, [], None, [published]))
     assert len(repair) + CURVE_BYTES < limits.MAX_PART_BYTES
 
 

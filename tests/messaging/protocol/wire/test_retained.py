@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zmesh.base.model import Encoding
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import RetainedPage, RetainedRecord, decode_retained, encode_retained
 
@@ -18,7 +19,7 @@ ANYTHING = st.recursive(
     lambda inner: st.lists(inner, max_size=5) | st.dictionaries(st.text(), inner, max_size=3),
     max_leaves=20,
 )
-GOOD = [1, 5, 2, 40, 44, [[40, 7, 7, "", b"a", 0, ""], [43, 8, 7, "x", b"b", 0, ""]]]
+GOOD = [PROTOCOL_VERSION, 5, 2, 40, 44, [[40, 7, 7, "", b"a", 0, ""], [43, 8, 7, "x", b"b", 0, ""]]]
 
 
 @given(ANYTHING)
@@ -44,5 +45,5 @@ def test_a_page_comes_back_as_it_was(said: list[tuple[str, bytes]]) -> None:
     records = [
         RetainedRecord(40 + 2 * number, 9, 7, key, data, Encoding.BYTES, "") for number, (key, data) in enumerate(said)
     ]
-    page = RetainedPage(1, 5, 0, 40, 60, records)
+    page = RetainedPage(PROTOCOL_VERSION, 5, 0, 40, 60, records)
     assert decode_retained(encode_retained(b"glab\0", page).removeprefix(b"rlab\0")) == page

@@ -69,7 +69,7 @@ def test_fields_that_another_version_appends_do_not_hide_a_mismatch(name: str) -
 @pytest.mark.parametrize("more", [[0], [1 << 16], [1, [["", "queue"]]], [1, [["group"]]], [1, [["group", "q", "r"]]]])
 def test_a_weight_or_a_queue_that_cannot_be_is_refused(more: list[Any]) -> None:
     fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
-    fields[10][0][4:] = more
+    fields[NodeRecord.__struct_fields__.index("agents")][0][4:] = more
     assert violation(decode_record, frame(*fields, first=VERSION)) == "malformed_frame"
 
 
