@@ -20,6 +20,7 @@ from tests.node.control import mesh as control_mesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, until
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.model import now_ms
+from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.messaging.protocol.frames import FLAG_PROBE as PROBE
 from zmesh.messaging.protocol.frames import FLAG_RESET as RESET
 from zmesh.messaging.protocol.frames import Kind
