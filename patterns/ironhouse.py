@@ -30,7 +30,7 @@ from zmq.utils import z85
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import open_private
-from zmesh.base.text_files import to_utf8
+from zmesh.base.text_files import decode_text
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.listeners import disconnect_clients
@@ -170,7 +170,8 @@ def _load(file: str | Path) -> tuple[bytes, bytes | None]:
 def _read_keys(file: Path) -> tuple[bytes, bytes | None]:
     """Like ``zmq.auth.load_certificate``, which cannot read UTF-16. Raises ``OSError`` and ``ValueError``."""
     public = secret = None
-    for line in to_utf8(file.read_bytes(), keyword=b"public-key").split(b"\n"):
+    # Keys are ASCII, so a comment in any code page does no harm.
+    for line in decode_text(file.read_bytes(), errors="replace").encode().split(b"\n"):
         name, equals, value = line.strip().partition(b"=")
         if equals and name.startswith(b"public-key"):
             public = value.strip(b" \t'\"")
@@ -179,7 +180,7 @@ def _read_keys(file: Path) -> tuple[bytes, bytes | None]:
         if public and secret:
             break
     if public is None:
-        raise ValueError("it has no line 'public-key = ...'")
+        raise ValueError("it has no line 'public-key = ...'. If it mixes two encodings, save it as UTF-8")
     return public, secret
 
 

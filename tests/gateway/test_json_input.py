@@ -1,4 +1,4 @@
-"""JSON that was cut in the middle of an emoji is repaired, and malformed JSON is refused with its position."""
+"""Malformed JSON, including a string that was cut in the middle of an emoji, is refused with its position."""
 
 from __future__ import annotations
 
@@ -14,26 +14,25 @@ from tests.gateway.test_a2a import Partner
 from tests.gateway.test_authorization import Attempt
 from zmesh.frontend.json_input import decode_json
 from zmesh.gateway.mcp import jsonrpc as mcp
-from zmesh.gateway.websocket.messages import JsonCodec, RequestOp
 
 
 @pytest.mark.parametrize(
-    ("given", "read"),
+    ("given", "offset"),
     [
-        ("cut \ud83d", "cut \ufffd"),
-        ("\udc4b cut", "\ufffd cut"),
-        ("\ud83d\ud83d\udc4b", "\ufffd\U0001f44b"),
-        ("\\ud83d \n \ud83d", "\\ud83d \n \ufffd"),  # a backslash, and letters
-        ("gr\xfcn \ud83d", "gr\xfcn \ufffd"),
+        ("cut \ud83d", 4),
+        ("\udc4b cut", 0),
+        ("\ud83d\ud83d\udc4b", 0),
+        ("\\ud83d \n \ud83d", 11),  # a backslash, and letters
+        ("\U0001f44b \ud83d", 13),
     ],
 )
-def test_half_a_character_is_replaced(given: str, read: str) -> None:
-    text = json.dumps({"id": 1, "method": "x", "params": {"text": given}})
-    (message,) = mcp.parse_messages(text.encode()).requests
-    assert message["params"]["text"] == read
-    op = JsonCodec().decode(json.dumps({"op": "request", "id": 1, "to": "echo", "text": given}))
-    assert isinstance(op, RequestOp)
-    assert op.text == read
+def test_half_a_character_is_refused_with_its_position(given: str, offset: int) -> None:
+    text = json.dumps({"text": given})
+    problem = f"line 1, column {11 + offset}: this escape is half of a character"
+    with pytest.raises(mcp.RpcError, match=problem):
+        mcp.parse_messages(text.encode())
+    with pytest.raises(msgspec.DecodeError, match=problem):
+        decode_json(msgspec.json.decode, text)
 
 
 @pytest.mark.parametrize("text", ["{", '{"a": "\\ud83d}', b'"\xff \\ud83d"', '"\\ud8"'])

@@ -30,8 +30,9 @@ def test_invalid_json_is_refused(text):
         validated(text)
 
 
-def test_a_lone_surrogate_is_replaced():
-    assert decoded(validated(rb'"a\ud83d"')) == "a\ufffd"
+def test_a_lone_surrogate_is_refused():
+    with pytest.raises(msgspec.DecodeError, match="column 3: this escape is half of a character"):
+        validated(rb'"a\ud83d"')
 
 
 def test_a_structure_is_decoded_up_to_the_limit_and_a_string_at_any_size():

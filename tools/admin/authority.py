@@ -6,6 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from zmesh.base.model import if_ca_is_lost, now_ms
+from zmesh.base.text_files import decode_text
 from zmesh.tools.admin.policy import signed_again
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
@@ -109,7 +110,8 @@ def authority_recovery(settings: ClientSettings) -> list[Report]:
 )
 def authority_restore(settings: ClientSettings, code: str, new_strong_store: bool) -> list[Report]:
     config = settings.network_config()
-    typed = sys.stdin.readline() if code == "-" else code
+    # A line of UTF-16 may end within a character. The code's checksum detects any byte that matters.
+    typed = decode_text(sys.stdin.buffer.readline(), errors="ignore") if code == "-" else code
     keystore_of(config).restore_authority(typed, now_ms(), new_strong_store=new_strong_store)
     lines = ["this machine now has the root CA key; running nodes will start using it within seconds"]
     if new_strong_store:

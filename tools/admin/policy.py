@@ -30,7 +30,7 @@ from msgspec.structs import replace
 import zmesh.security
 from zmesh.base.config import user_path
 from zmesh.base.model import show_count
-from zmesh.base.text_files import to_utf8
+from zmesh.base.text_files import decode_text, describe_decode_error, to_utf8
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.security.propagation import some_of
 from zmesh.tools.framework.console import Report
@@ -74,6 +74,8 @@ def read_file(file: Path) -> bytes:
         text = to_utf8(file.read_bytes())
     except OSError as error:
         raise ConfigurationError(f"cannot read {file}: {error.strerror}") from None
+    except UnicodeDecodeError as error:
+        raise ConfigurationError(f"{file}: {describe_decode_error(error)}") from None
     read_policy(text, str(file))
     return text
 
@@ -229,7 +231,7 @@ def _is_same_policy(reported: str, sent: bytes) -> bool:
     """
     if not reported or not sent:
         return not reported and not sent
-    return sent.decode("utf-8-sig").startswith(reported)
+    return decode_text(sent).startswith(reported)
 
 
 def _enforced_text(status: PolicyStatus) -> str:
@@ -334,7 +336,7 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
 
 
 def _version_report(text: bytes) -> Report:
-    shown = text.decode("utf-8-sig", "replace")
+    shown = decode_text(text, errors="replace")
     fields = {"version": version_of(text), "text": shown}
     return Report("policy_version", shown.expandtabs().splitlines() or [ALL_ALLOWED], fields, data=text or None)
 
@@ -555,11 +557,11 @@ async def explain(context: CommandContext, words: Sequence[str], file: Path | No
 
 
 def answer_report(sentence: PolicySentence, answer: PolicyAnswer) -> Report:
-    """The policy's answer, and the lines that it is based on."""
+    """The policy's answer, and the rules that it is based on."""
     lines = [str(replace(sentence, is_allowed=answer.is_allowed))]
     extent = "" if answer.is_allowed else " allows some of it"
     for grant in answer.grants:
-        lines.append(f"  line {grant.line}{extent}: {grant}")
+        lines.append(f"  {grant.key}{extent}: {grant}")
     if answer.missing:
         lines.append(f"  this line would allow it: {answer.missing}")
     fields = {"who": sentence.who, "act": str(sentence.act), "target": sentence.target, **msgspec.to_builtins(answer)}

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from zmesh.base.config import NetworkConfig, user_path
 from zmesh.base.model import now_ms
-from zmesh.base.text_files import normalize_newlines, to_utf8
+from zmesh.base.text_files import decode_text, normalize_newlines
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -118,10 +118,10 @@ def _public_key(given: str | Path | None) -> str | None:
         # A running node may execute the command, and must not wait for a pipe.
         if not given.is_file() or given.stat().st_size > MAX_CERTIFICATE_BYTES:
             raise UsageError(f"there is no certificate file {given}")
-        data = to_utf8(given.read_bytes(), keyword=b"public-key")
+        data = given.read_bytes()
     except OSError as error:
         raise UsageError(f"cannot read {given}: {error.strerror}") from None
-    text = normalize_newlines(data.decode("utf-8-sig", "replace"))
+    text = normalize_newlines(decode_text(data, errors="replace"))
     if SECRET_KEY_LINE.search(text):
         raise UsageError(
             f"{given} contains a secret key, which only the program should have: pass the public certificate, whose "
@@ -129,7 +129,10 @@ def _public_key(given: str | Path | None) -> str | None:
         )
     keys: list[str] = PUBLIC_KEY_LINE.findall(text)
     if len(keys) != 1:
-        raise UsageError(f"{given} is not a public certificate of czmq or pyzmq, which has one line 'public-key = ...'")
+        raise UsageError(
+            f"{given} is not a public certificate of czmq or pyzmq, which has one line 'public-key = ...'. If it mixes "
+            "two encodings, save it as UTF-8"
+        )
     return keys[0]
 
 

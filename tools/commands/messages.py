@@ -21,6 +21,7 @@ import zmesh
 import zmesh.security
 from zmesh.base.config import positive
 from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields, show_count
+from zmesh.base.text_files import decode_text
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
 from zmesh.frontend.summaries import summarize
@@ -100,7 +101,7 @@ def _encoding_of(payload: bytes, payload_format: str | None) -> Encoding:
     if payload_format == "bytes":
         return Encoding.BYTES
     try:
-        msgspec.json.decode(payload.decode("utf-8-sig"), type=msgspec.Raw)
+        msgspec.json.decode(decode_text(payload), type=msgspec.Raw)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         if payload_format is None:
             return Encoding.BYTES

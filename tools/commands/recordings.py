@@ -14,9 +14,7 @@ from zmesh.base.text_files import decode_text
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import checked_group_name, checked_key
 
-# This finds the start of the next JSON value. Besides whitespace, it skips what joining files can leave between them:
-# a byte order mark, and the end-of-file character of Windows.
-_NEXT_VALUE: Final = re.compile(r"[^\s\ufeff\x1a]")
+_NEXT_VALUE: Final = re.compile(r"\S")
 _ADVICE: Final = "record messages with 'zmesh listen --group NAME --json > FILE'"
 
 
@@ -79,7 +77,10 @@ def _events(data: bytes, name: str) -> Iterator[tuple[int, Any]]:
     line = 1
     start = end = 0
     try:
-        text = decode_text(data, is_json=True)
+        text = decode_text(data)
+    except UnicodeDecodeError as error:
+        raise UsageError(f"byte {error.start + 1} of {name} is not UTF-8: save the file as UTF-8") from None
+    try:
         while found := _NEXT_VALUE.search(text, end):
             line += text.count("\n", start, found.start())
             start = found.start()
@@ -87,9 +88,9 @@ def _events(data: bytes, name: str) -> Iterator[tuple[int, Any]]:
             events = value if isinstance(value, list) else [value]
             for event in events:
                 yield line, event
-    except UnicodeDecodeError as error:
-        raise UsageError(f"byte {error.start + 1} of {name} is not UTF-8: save the file as UTF-8") from None
     except (ValueError, RecursionError) as error:
         # If not even one value was read, the file is probably no recording at all.
         advice = "correct or remove it" if end else _ADVICE
+        if not text[start].isprintable():
+            advice = f"remove the invisible character {text[start]!a}, which joining two files can leave behind"
         raise UsageError(f"line {line} of {name} is not complete JSON ({error}): {advice}") from None

@@ -15,7 +15,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     bounded.py      dictionaries with a limited number of entries
     clock_steps.py  notices when the wall clock is set
     decoders.py     MessagePack decoders that are built on first use
-    text_files.py   decodes the files that users write, in UTF-8 or UTF-16
+    text_files.py   decodes the files that users write, in UTF-8 or UTF-16, and parses TOML
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports and cached properties, which keep the start of a program short

@@ -1,7 +1,6 @@
-"""Handles JSON that Python's parsers and encoders fail on: very deep nesting, and lone surrogates.
+"""Decodes JSON with errors that a client can act on, and handles very deep nesting.
 
-Deep nesting raises ``RecursionError``, which must become an ordinary error for the client. A lone surrogate is half of
-a UTF-16 character. JavaScript produces one when it cuts a string, and msgspec refuses it.
+Python's parsers and encoders raise ``RecursionError`` for such nesting, which must become an ordinary error.
 """
 
 from __future__ import annotations
@@ -74,30 +73,13 @@ def salvage_fields(text: str | bytes) -> dict[str, Any]:
     return {}
 
 
-# This matches a complete surrogate pair, a lone surrogate, or any other escape. Other escapes must be matched too, so
-# that the second character of an escaped backslash is not mistaken for the start of an escape.
-# A pair is an escape from D800 to DBFF, followed by one from DC00 to DFFF.
-_ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(?P<lone>u[dD][89a-fA-F]..)|.)")
-
-
 def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
-    """Decode JSON, with U+FFFD for each lone surrogate. Raises ``msgspec.DecodeError``."""
+    """Decode JSON. Raises ``msgspec.DecodeError``, with the line and column of a syntax error."""
     try:
-        return _replacing_lone_surrogates(decode, text)
+        return decode(text)
     except msgspec.DecodeError as error:
         raise type(error)(describe_json_error(error, text)) from None
     except RecursionError:
         raise msgspec.DecodeError(f"the JSON is {TOO_DEEP}") from None
     except UnicodeError as error:
         raise msgspec.DecodeError(f"the JSON is not valid UTF-8: {error}") from None
-
-
-def _replacing_lone_surrogates(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
-    try:
-        return decode(text)
-    except msgspec.DecodeError:
-        given = text if isinstance(text, str) else text.decode(errors="surrogateescape")
-        repaired = _ESCAPES.sub(lambda match: r"\ufffd" if match["lone"] else match.group(), given)
-        if repaired == given:
-            raise
-        return decode(repaired.encode(errors="surrogateescape"))

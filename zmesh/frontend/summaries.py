@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.model import Encoding
+from zmesh.base.text_files import to_utf8
 from zmesh.serialization import arrays, wire
 from zmesh.serialization.mismatch import Mismatch
 
@@ -48,7 +49,7 @@ def _value_summary(payload: bytes, *, is_json: bool) -> str | None:
     if len(payload) > MAX_DECODED_BYTES and (is_json or not wire.has_few_items(payload, MAX_DECODED_ITEMS)):
         return None
     try:
-        decoded = wire.Decoded(wire.as_utf_8(payload) if is_json else payload, is_json=is_json)
+        decoded = wire.Decoded(to_utf8(payload) if is_json else payload, is_json=is_json)
         text = wire.write(_abbreviated(decoded.value), as_json=True).decode()
     except (msgspec.DecodeError, Mismatch, *wire.UNWRITABLE):
         return None

@@ -7,7 +7,6 @@ gateway decodes only what it needs itself, up to a limit. Functions raise ``msgs
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
@@ -15,6 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
+from zmesh.base.text_files import to_utf8
 from zmesh.frontend.json_input import decode_json
 
 # A list or an object is decoded only up to this size. A string needs no limit, because decoding does not multiply its
@@ -28,15 +28,12 @@ _decode_members: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 def validated(text: str | bytes) -> Raw:
-    """Check the syntax of JSON, and replace its lone surrogates."""
-    return decode_json(_checked, text.removeprefix(codecs.BOM_UTF8) if isinstance(text, bytes) else text)
-
-
-def _checked(text: str | bytes) -> Raw:
-    if isinstance(text, bytes) and not text.isascii():
-        # Check the UTF-8 here, because msgspec does not check the parts that it skips.
-        text.decode()
-    return _decode_raw(text)
+    """Check the encoding and the syntax of JSON, and convert it to UTF-8."""
+    try:
+        data = to_utf8(text) if isinstance(text, bytes) else text
+    except UnicodeDecodeError as error:
+        raise msgspec.DecodeError(f"the JSON is not valid UTF-8: {error}") from None
+    return decode_json(_decode_raw, data)
 
 
 def raw_of(value: object) -> Raw:

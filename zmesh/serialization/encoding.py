@@ -34,6 +34,7 @@ import msgspec
 from zmesh.base.lazy import cached_property, load_cached
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
+from zmesh.base.text_files import to_utf8
 from zmesh.errors import HandlerFailed, UsageError
 from zmesh.serialization import checks, classes, declared, graph, loading, sending, wire
 from zmesh.serialization.arrays import ARRAY_BYTES, ArrayBytes
@@ -409,7 +410,7 @@ class Reader:
                 decoded = _decode_declared_only(payload)
                 return Loader(decoded).load_whole(self.type, decoded.value)
             if as_json:
-                payload = wire.as_utf_8(payload)
+                payload = to_utf8(payload)
             try:
                 return self._read_json_checked(payload) if as_json else self.quickly(payload)
             except msgspec.ValidationError as error:
@@ -660,9 +661,7 @@ def as_json(payload: bytes, *, is_json: bool) -> bytes:
     try:
         # Numbers are not converted to floats, so that they keep all their digits.
         if is_json:
-            return _encode_json_with_all_digits(
-                wire.Decoded(wire.as_utf_8(payload), is_json=True, keeps_digits=True).value
-            )
+            return _encode_json_with_all_digits(wire.Decoded(to_utf8(payload), is_json=True, keeps_digits=True).value)
         decoded = wire.Decoded(payload, is_json=False)
     except RecursionError:
         raise Mismatch("", "nested too deeply") from None

@@ -38,6 +38,9 @@ _OTHER_TEXT: Final = re.compile(
 # msgspec reports syntax errors with these two messages.
 _MALFORMED: Final = re.compile(r"JSON is malformed: (.*) \(byte (\d+)\)")
 _TRUNCATED: Final = "Input data was truncated"
+# This matches a surrogate pair, a lone surrogate, or any other escape. Other escapes must be matched too, so that the
+# second character of an escaped backslash is not mistaken for the start of an escape.
+_ESCAPES: Final = re.compile(rb"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(?P<lone>u[dD][89a-fA-F]\w\w)|.)")
 
 
 def looks_like_json(text: str) -> bool:
@@ -60,7 +63,12 @@ def describe_json_error(error: Exception, source: str | bytes) -> str:
     if malformed is None and str(error) != _TRUNCATED:
         return str(error)
     data = source.encode(errors="replace") if isinstance(source, str) else source
-    if malformed is None:
+    end = len(data) if malformed is None else int(malformed[2])
+    lone_surrogate = _first_lone_surrogate(data, end)
+    if lone_surrogate is not None:
+        offset = lone_surrogate
+        problem = "this escape is half of a character (a lone surrogate): do not cut a string within an emoji"
+    elif malformed is None:
         offset = len(data.rstrip())
         problem = "the input is truncated, or a closing quote or bracket is missing"
     else:
@@ -71,6 +79,16 @@ def describe_json_error(error: Exception, source: str | bytes) -> str:
     line = before.count(b"\n") + 1
     column = len(before.rpartition(b"\n")[2].decode(errors="replace")) + 1
     return f"JSON is malformed at line {line}, column {column}: {problem}"
+
+
+def _first_lone_surrogate(data: bytes, end: int) -> int | None:
+    """The offset of a lone surrogate that begins before ``end``. msgspec may report one as truncated input."""
+    for escape in _ESCAPES.finditer(data):
+        if escape.start() >= end:
+            break
+        if escape["lone"]:
+            return escape.start()
+    return None
 
 
 def _cause(data: bytes, offset: int, problem: str) -> tuple[int, str]:

@@ -15,7 +15,6 @@ A value's *declared* fields are those of its annotation, without what a subclass
 
 from __future__ import annotations
 
-import codecs
 import datetime
 import decimal
 import os
@@ -206,14 +205,6 @@ class _JsonHook:
 
 
 # -- reading -----------------------------------------------------------------------------------------------------------
-
-
-def as_utf_8(payload: Payload) -> Payload:
-    """JSON without the byte order mark that programs on Windows write."""
-    # The byte order mark begins with 0xEF in UTF-8, and with 0xFE or 0xFF in UTF-16.
-    if payload and payload[0] >= 0xE0:
-        return codecs.decode(payload, "utf-8-sig" if payload[0] == 0xEF else "utf-16").encode()
-    return payload
 
 
 class Decoded:

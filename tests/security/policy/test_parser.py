@@ -1,4 +1,4 @@
-"""``policy.toml``: mistakes are errors with their line, examples are checked, and files come as people save them."""
+"""``policy.toml``: mistakes are errors with their place, examples are checked, and files come as people save them."""
 
 from __future__ import annotations
 
@@ -33,62 +33,70 @@ examples = ["robots may ask map", "vacuum may not publish to control.door"]
 """
 
 
-def problems(text: str) -> list[tuple[int, str]]:
+def problems(text: str) -> list[tuple[int | str, str]]:
+    """The place of each problem, which is a line or a key, and its text."""
     with pytest.raises(PolicyError) as caught:
         read_policy(text.encode())
-    return [(problem.line, problem.text) for problem in caught.value.problems]
+    return [(problem.line or problem.key, problem.text) for problem in caught.value.problems]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "advice"),
+    ("old", "new", "place", "advice"),
     [
-        ("may.offer", "may.ofer", 3, "did you mean may.offer"),
-        ("may.offer", "offer", 3, "write may.offer"),
-        ("nodes", "node", 2, "did you mean nodes"),
-        ('["vacuum", "mower"]', '"vacuum, mower"', 2, "quote each one separately"),
-        ('nodes = ["vacuum", "mower"]', 'roles = "guest, staff"', 2, "quote each one separately"),
+        ("may.offer", "may.ofer", "robots.may.ofer", "did you mean may.offer"),
+        ("may.offer", "offer", "robots.offer", "write may.offer"),
+        ("nodes", "node", "robots.node", "did you mean nodes"),
+        ('["vacuum", "mower"]', '"vacuum, mower"', "robots.nodes", "quote each one separately"),
+        ('nodes = ["vacuum", "mower"]', 'roles = "guest, staff"', "robots.roles", "quote each one separately"),
         ('may.ask = [\n  "map",', 'may.offer = [\n  "map",', 6, "duplicate"),
-        ('["clean"]', "[]", 3, "empty"),
-        ('["clean"]', '[""]', 3, "must not be empty"),
-        ('["clean"]', "[7]", 3, "quoted"),
+        ('["clean"]', "[]", "robots.may.offer", "empty"),
+        ('["clean"]', '[""]', "robots.may.offer", "must not be empty"),
+        ('["clean"]', "[7]", "robots.may.offer", "quoted"),
         ('["clean"]', "clean", 3, "quoted"),
-        ('["vacuum", "mower"]', "[]", 2, "empty"),
-        ('"mower"]', '"mow*"]', 2, "Use a role"),
-        ('nodes = ["vacuum", "mower"]\n', "", 1, "has no members"),
-        ('nodes = ["vacuum", "mower"]', 'capabilities = ["claen"]', 2, "[robots] would have no members"),
-        ('["clean"]', '["#"]', 3, "write '>'"),
-        ('  "map",', '  "mapp",', 5, "did you mean 'map'"),
-        ('"control.>"', '"control.#"', 11, "write '>'"),
-        ('"control.>"', '"control.door*"', 11, "a whole token"),
-        ('"control.>"', '"#control"', 11, "without '#'"),
-        ("may.publish-to = ", "may.send-to = ", 11, "wildcards are not allowed here"),
-        ("may.publish-to", "may.do", 11, "everything"),
-        ("may.publish-to", "may.read", 11, "no machine is allowed to store the keys that hub may read"),
-        ("may.publish-to", "may.write", 11, 'may.read = [">"] and may.write = [">"]'),
-        ('may.publish-to = ["control.>"', 'may.lock = ["door/front"', 11, "use 'door.front'"),
-        ("robots may ask", "robot may ask", 13, "did you mean 'robots'"),
-        ("robots may ask", "robots can ask", 13, "cannot parse the statement"),
-        ("robots may ask map", "robots may ask lights", 13, 'may.ask = ["lights"] in [robots]'),
-        ("vacuum may not", "hub may not", 13, "line 11 says that hub may publish to control.>"),
-        ("robots may ask map", "robots may ask", 13, "has no target"),
-        ("robots may ask map", "robots may administer map", 13, "'administer' takes none"),
-        ("robots may ask map", "robots may send to hubs", 13, "unknown party 'hubs'"),
-        ('may.publish-to = ["control.>"', 'may.send-to = ["robot"', 11, "unknown party 'robot'"),
-        ('"control.>"', '"control..door"', 11, "an empty token"),
-        ('"control.>"', '">.door"', 11, "so it must come last"),
-        ('"mower"]', '"mower/2"]', 2, "not a machine name"),
-        ('nodes = ["vacuum", "mower"]', f'roles = ["{"r" * 200}"]', 2, "can have at most"),
-        ("[robots]", "[everyone]", 1, "always means the whole mesh"),
-        ("[robots]", "[not]", 1, "invalid section name"),
+        ('["vacuum", "mower"]', "[]", "robots.nodes", "empty"),
+        ('"mower"]', '"mow*"]', "robots.nodes", "Use a role"),
+        ('nodes = ["vacuum", "mower"]\n', "", "robots", "has no members"),
+        (
+            'nodes = ["vacuum", "mower"]',
+            'capabilities = ["claen"]',
+            "robots.capabilities",
+            "[robots] would have no members",
+        ),
+        ('["clean"]', '["#"]', "robots.may.offer", "write '>'"),
+        ('  "map",', '  "mapp",', "robots.may.ask", "did you mean 'map'"),
+        ('"control.>"', '"control.#"', "hub.may.publish-to", "write '>'"),
+        ('"control.>"', '"control.door*"', "hub.may.publish-to", "a whole token"),
+        ('"control.>"', '"#control"', "hub.may.publish-to", "without '#'"),
+        ("may.publish-to = ", "may.send-to = ", "hub.may.send-to", "wildcards are not allowed here"),
+        ("may.publish-to", "may.do", "hub.may.do", "everything"),
+        ("may.publish-to", "may.read", "hub.may.read", "no machine is allowed to store the keys that hub may read"),
+        ("may.publish-to", "may.write", "hub.may.write", 'may.read = [">"] and may.write = [">"]'),
+        ('may.publish-to = ["control.>"', 'may.lock = ["door/front"', "hub.may.lock", "use 'door.front'"),
+        ("robots may ask", "robot may ask", "hub.examples", "did you mean 'robots'"),
+        ("robots may ask", "robots can ask", "hub.examples", "cannot parse the statement"),
+        ("robots may ask map", "robots may ask lights", "hub.examples", 'may.ask = ["lights"] in [robots]'),
+        ("vacuum may not", "hub may not", "hub.examples", "hub.may.publish-to says that hub may publish to control.>"),
+        ("robots may ask map", "robots may ask", "hub.examples", "has no target"),
+        ("robots may ask map", "robots may administer map", "hub.examples", "'administer' takes none"),
+        ("robots may ask map", "robots may send to hubs", "hub.examples", "unknown party 'hubs'"),
+        ('may.publish-to = ["control.>"', 'may.send-to = ["robot"', "hub.may.send-to", "unknown party 'robot'"),
+        ('"control.>"', '"control..door"', "hub.may.publish-to", "an empty token"),
+        ('"control.>"', '">.door"', "hub.may.publish-to", "so it must come last"),
+        ('"mower"]', '"mower/2"]', "robots.nodes", "not a machine name"),
+        ('nodes = ["vacuum", "mower"]', f'roles = ["{"r" * 200}"]', "robots.roles", "can have at most"),
+        ("[robots]", "[everyone]", "everyone", "always means the whole mesh"),
+        ("[robots]", "[not]", "not", "invalid section name"),
         ("[hub]", "[robots]", 8, "duplicate"),
-        ("[hub]", "[[hub]]", 8, "single brackets"),
+        ("[hub]", "[[hub]]", "hub", "single brackets"),
         ('"map",  #', "\u201cmap\u201d,  #", 5, "with straight ones"),
     ],
 )
-def test_a_mistake_is_an_error_with_its_line_and_what_to_write(old: str, new: str, line: int, advice: str) -> None:
+def test_a_mistake_is_an_error_with_its_place_and_what_to_write(
+    old: str, new: str, place: int | str, advice: str
+) -> None:
     assert old in GOOD
     found = problems(GOOD.replace(old, new, 1))
-    assert any(at == line and advice in text for at, text in found), found
+    assert any(at == place and advice in text for at, text in found), found
 
 
 def test_a_policy_that_allows_nothing_is_an_error() -> None:
@@ -97,8 +105,8 @@ def test_a_policy_that_allows_nothing_is_an_error() -> None:
 
 
 def test_administration_and_everything_are_given_in_words_alone() -> None:
-    assert problems('[a]\nroles = ["a"]\nmay.administer = false\n')[0][0] == 3
-    assert problems('[a]\nroles = ["a"]\nmay.do = true\n')[0][0] == 3
+    assert problems('[a]\nroles = ["a"]\nmay.administer = false\n')[0][0] == "a.may.administer"
+    assert problems('[a]\nroles = ["a"]\nmay.do = true\n')[0][0] == "a.may.do"
     policy = read_policy(b'[a]\nroles = ["a"]\nmay.do = "everything"\n')
     assert {grant.act for grant in policy.grants} == set(Act) - {Act.WATCH}  # ``SUBSCRIBE`` includes it.
 
@@ -110,8 +118,8 @@ def test_what_happens_without_an_audit_log_is_one_of_two_words() -> None:
     assert read_policy(f'when-audit-fails = "refuse"\n{ALL}'.encode()).needs_audit
     assert not read_policy(f'when-audit-fails = "go on"\n{ALL}'.encode()).needs_audit
     assert not read_policy(ALL.encode()).needs_audit
-    ((line, text),) = problems(f"when-audit-fails = true\n{ALL}")
-    assert (line, 'write when-audit-fails = "refuse"' in text) == (1, True)
+    ((key, text),) = problems(f"when-audit-fails = true\n{ALL}")
+    assert (key, 'write when-audit-fails = "refuse"' in text) == ("when-audit-fails", True)
 
 
 def test_values_that_must_be_sealed_are_named_by_their_keys() -> None:
@@ -137,13 +145,12 @@ def test_agents_that_are_known_by_what_they_can_do_cannot_let_others_offer() -> 
 
 def test_may_not_with_a_pattern_means_nothing_of_it() -> None:
     text = '[a]\nroles = ["a"]\nmay.publish-to = ["control.door"]\nexamples = ["a may not publish to control.>"]\n'
-    assert problems(text)[0][0] == 4
+    assert problems(text)[0][0] == "a.examples"
 
 
-def test_all_mistakes_are_reported_at_once_in_the_order_of_their_lines() -> None:
+def test_all_mistakes_are_reported_at_once() -> None:
     found = problems(GOOD.replace("offer", "ofer").replace("control.>", "#"))
-    assert [line for line, _ in found] == sorted(line for line, _ in found)
-    assert len(found) > 2
+    assert [key for key, _ in found] == ["robots.may.ofer", "hub.may.ofer", "hub.may.publish-to", "robots.may.ask"]
 
 
 @pytest.mark.parametrize(
@@ -179,11 +186,11 @@ def test_the_error_names_the_file(tmp_path: Path) -> None:
         read_policy(b"[a", "rules.toml")
 
 
-def test_lines_are_those_of_the_file_whatever_stands_around_them() -> None:
+def test_a_key_has_one_name_however_the_file_spells_it() -> None:
     text = '\n"robots" . nodes = [\n# "x"\n\'vacuum\',\n\n"""mower""" ]\nrobots.may = { offer = ["clean"] }\n'
     policy = read_policy(text.encode())
-    assert policy.parties["robots"].line == 2
-    assert [grant.line for grant in policy.grants] == [7]
+    assert [grant.key for grant in policy.grants] == ["robots.may.offer"]
+    assert problems('["two\\nlines"]\nnodes = "a"')[0][0] == "'two\\nlines'"
 
 
 HOUSE = """\
@@ -206,31 +213,34 @@ may.send-to = [{to}]
 
 
 @pytest.mark.parametrize(
-    ("to", "sentence", "line"),
+    ("to", "sentence", "key"),
     [
-        ('"robots"', "hub may send to robots", 3),  # they belong to everyone
-        ('"everyone"', "guests may send to robots", 15),
-        ('"cleaners"', "guests may ask clean", 15),  # whoever may send to an agent can ask it
-        ('"everyone"', "guests may ask clean", 15),
-        ('"robots"', "guests may ask clean", 0),  # the hub may have such agents too
-        ('"robots"', "guests may ask map", 0),
+        ('"robots"', "hub may send to robots", "hub.may.do"),  # they belong to everyone
+        ('"everyone"', "guests may send to robots", "guests.may.send-to"),
+        ('"cleaners"', "guests may ask clean", "guests.may.send-to"),  # whoever may send to an agent can ask it
+        ('"everyone"', "guests may ask clean", "guests.may.send-to"),
+        ('"robots"', "guests may ask clean", ""),  # the hub may have such agents too
+        ('"robots"', "guests may ask map", ""),
     ],
 )
-def test_who_may_send_to_a_party_may_ask_its_agents(to: str, sentence: str, line: int) -> None:
+def test_who_may_send_to_a_party_may_ask_its_agents(to: str, sentence: str, key: str) -> None:
     text = HOUSE.format(to=to)
     policy = read_policy(text.encode())
     answer = ask_policy(policy, parse_sentence(sentence, policy))
-    assert answer.is_allowed is bool(line)
-    if line:
-        assert [grant.line for grant in answer.grants] == [line]
+    assert answer.is_allowed is bool(key)
+    if key:
+        assert [grant.key for grant in answer.grants] == [key]
         example = sentence.replace("may", "may not")
-        assert f"line {line} says" in problems(f'{text}examples = ["{example}"]')[0][1]
+        assert f"{key} says" in problems(f'{text}examples = ["{example}"]')[0][1]
 
 
 def test_what_may_be_asked_in_part_is_no_example_of_what_may_not(tmp_path: Path) -> None:
     text = HOUSE.format(to='"robots"') + 'examples = ["guests may not ask clean"]'
     assert problems(text) == [
-        (16, "the example 'guests may not ask clean' fails: line 15 says that guests may send to robots")
+        (
+            "guests.examples",
+            "the example 'guests may not ask clean' fails: guests.may.send-to says that guests may send to robots",
+        )
     ]
     assert read_policy(text.encode(), is_signed=True).examples == 1  # A stored policy stays in force.
 

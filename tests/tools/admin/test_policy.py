@@ -38,13 +38,13 @@ def test_check_counts_what_a_sound_policy_has(tmp_path: Path) -> None:
     assert (found["grants"], found["parties"], found["examples"]) == (4, 2, 1)
 
 
-def test_check_names_each_mistake_with_its_line(tmp_path: Path) -> None:
+def test_check_names_each_mistake_with_its_table_and_key(tmp_path: Path) -> None:
     (tmp_path / "home.toml").write_text(POLICY.replace("nodes", "node").replace("may.ask", "may.aks"))
     done = run_here("zmesh", "policy", "check", "home.toml", home=tmp_path)
     assert done.returncode == 2
     lines = done.stderr.decode().splitlines()
-    assert lines[0].startswith("zmesh: home.toml:1: ")
-    assert "home.toml:8: may.aks is unknown; did you mean may.ask?" in lines
+    assert lines[0].startswith("zmesh: home.toml: hub.node: ")
+    assert "home.toml: guests.may.aks: may.aks is unknown; did you mean may.ask?" in lines
 
 
 def test_check_says_that_there_is_no_file(tmp_path: Path) -> None:
@@ -59,8 +59,8 @@ def explain(home: Path, *words: str) -> list[str]:
     return done.stdout.decode().splitlines()
 
 
-def test_explain_prints_the_line_that_allows_it(tmp_path: Path) -> None:
-    assert explain(tmp_path, "guests", "ask", "map") == ["guests may ask map", "  line 8: guests may ask map"]
+def test_explain_prints_the_key_that_allows_it(tmp_path: Path) -> None:
+    assert explain(tmp_path, "guests", "ask", "map") == ["guests may ask map", "  guests.may.ask: guests may ask map"]
 
 
 def test_explain_prints_the_line_that_would_allow_it(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_explain_prints_the_line_that_would_allow_it(tmp_path: Path) -> None:
 def test_explain_says_which_part_of_a_pattern_is_allowed(tmp_path: Path) -> None:
     assert explain(tmp_path, "hub", "publish", "to", "control.>") == [
         "hub may not publish to control.>",
-        "  line 4 allows some of it: hub may publish to control.lights",
+        "  hub.may.publish-to allows some of it: hub may publish to control.lights",
         '  this line would allow it: may.publish-to = ["control.>"] in [hub]',
     ]
 
@@ -132,7 +132,9 @@ def test_a_policy_is_in_force_on_all_machines_and_can_be_asked_and_removed(house
         "phone may not ask echo",
         '  this line would allow it: may.ask = ["echo"] in [guests]',
     ]
-    assert lines_of(guest, "policy", "explain", "guests", "publish", "to", "lobby")[1].startswith("  line 7: ")
+    assert lines_of(guest, "policy", "explain", "guests", "publish", "to", "lobby")[1].startswith(
+        "  guests.may.publish-to: "
+    )
     assert lines_of(hub, "policy", "remove") == ["gone on hub, phone"]
     assert lines_of(guest, "request", "echo", "hello") == ["hello"]
     assert lines_of(guest, "policy", "show") == ["there is no access policy, so every node is allowed to do everything"]
@@ -188,5 +190,5 @@ def test_a_policy_cannot_name_a_machine_whose_name_is_free(house: tuple[Path, Pa
     (hub / "house.toml").write_text(HOUSE.replace('["hub"]', '["hub", "phon"]'))
     done = run_via_node("policy", "apply", "house.toml", home=hub)
     assert done.returncode == ExitCode.USAGE
-    assert "house.toml:1: [hub] refers to the machine 'phon', which has never joined; " in done.stderr.decode()
+    assert "house.toml: hub.nodes: [hub] refers to the machine 'phon', which has never joined; " in done.stderr.decode()
     assert "did you mean 'phone'?" in done.stderr.decode()

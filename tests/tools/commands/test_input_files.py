@@ -210,7 +210,7 @@ def test_malformed_arguments_are_refused_with_their_position_unless_they_are_nam
         "{{ dry_run }}",
         "{% if dry_run %}",
         '{"dry_run": 1}\r\n{"dry_run": 2}\r\n',
-        "a\0b\0",
+        "one\0two\0",
     ],
 )
 def test_text_with_brackets_stays_text(kind, text):

@@ -29,7 +29,7 @@ from zmesh.base.config.addresses import (
 from zmesh.base.config.timings import (
     PRESETS,
 )
-from zmesh.base.text_files import read_text
+from zmesh.base.text_files import InvalidToml, describe_decode_error, parse_toml, read_text
 from zmesh.errors import ConfigurationError
 
 # The optional part after the slash distinguishes the nodes of one machine, as in "desk/2".
@@ -527,50 +527,21 @@ def _transport_as_tls(values: dict[str, Value], names: str) -> dict[str, Value]:
 
 def read_settings_file(path: str) -> dict[str, Value]:
     """Return the settings in a TOML file. Raises ``ConfigurationError`` if the file is unreadable or invalid."""
-    # The import is deferred, because few programs have a settings file.
-    import tomllib
-
-    text = _text_of(path)
     try:
-        found = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        what, line = _split_toml_error(str(error), text)
-        advice = ""
-        bad_line = text.splitlines()[line - 1] if text else ""
-        if typographic := re.search("[\N{NO-BREAK SPACE}\u2018-\u201f]", bad_line):
-            advice = (
-                f" (the line contains {typographic.group()!a}, a non-breaking space or a curly quote: replace it with "
-                "a plain one)"
-            )
-        raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
+        found = parse_toml(read_text(user_path(path)))
+    except OSError as error:
+        raise ConfigurationError(f"cannot read the configuration file {path}: {error.strerror}") from None
+    except UnicodeDecodeError as error:
+        raise ConfigurationError(f"{path}: {describe_decode_error(error)}") from None
+    except InvalidToml as error:
+        place = f"{path}, line {error.line}" if error.line else path
+        raise ConfigurationError(f"{place}: not valid TOML: {error}") from None
     known = {setting.key: setting for setting in ALL_SETTINGS if setting.in_file}
     for key in found:
         # Reject unknown keys, so that a misspelt setting is not silently ignored.
         if key not in known:
             raise ConfigurationError(f"{path}: unknown key {key!r}{nearest(key, known)}")
     return {key: known[key].read(value, f"{path}: {key}") for key, value in found.items()}
-
-
-def _text_of(path: str) -> str:
-    try:
-        return read_text(user_path(path))
-    except OSError as error:
-        raise ConfigurationError(f"cannot read the configuration file {path}: {error.strerror}") from None
-    except UnicodeDecodeError as error:
-        raise ConfigurationError(
-            f"{path}: invalid {error.encoding.upper()} at byte {error.start}: save the file as UTF-8"
-        ) from None
-
-
-def _split_toml_error(message: str, text: str) -> tuple[str, int]:
-    """Split a tomllib error message into ``(description, line number)``. ``text`` is the TOML document."""
-    match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
-    if match is None:
-        return message, 1
-    description, line = match.groups()
-    if line is None:
-        return description, max(1, len(text.splitlines()))
-    return description, int(line)
 
 
 def nearest(word: str, known: Collection[str], similarity: float = 0.6) -> str:

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
+from zmesh.base.text_files import decode_text
 from zmesh.errors import NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
@@ -225,7 +226,7 @@ class MeshPolicy:
         order = self._order
         if order is None:
             return PolicyStatus(0, "", False, "", 0, tuple(nodes))
-        in_force, observed = (text.decode("utf-8-sig", "replace") for text in self._texts)
+        in_force, observed = (decode_text(text, errors="replace") for text in self._texts)
         is_observed = bool(observed) and not in_force
         return PolicyStatus(
             order.number, in_force or observed, is_observed, order.by, order.at_ms, tuple(nodes), observed

@@ -574,9 +574,10 @@ class Administration:
         unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
             PolicyProblem(
-                party.line,
+                0,
                 f"[{party.name}] refers to the machine {node!r}, which has never joined{nearest(node, known)} (admit "
                 "the machine first: until then, any new machine could take that name and get these permissions)",
+                f"{party.name}.nodes",
             )
             for party, node in unknown[:MAX_PROBLEMS]
         ]
@@ -589,9 +590,10 @@ class Administration:
         }
         problems = [
             PolicyProblem(
-                party.line,
+                0,
                 f"[{party.name}] refers to the ephemeral machine {node!r}, whose name any machine can take once it "
                 "has stopped: use a role instead",
+                f"{party.name}.nodes",
             )
             for party in policy.parties.values()
             for node in party.nodes

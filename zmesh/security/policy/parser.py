@@ -1,4 +1,4 @@
-"""``policy.toml``: reads a policy, reports its errors with their lines, and checks the examples in it.
+"""``policy.toml``: reads a policy, reports its errors with their places, and checks the examples in it.
 
     [robots]
     nodes = ["vacuum", "mower"]
@@ -14,8 +14,8 @@
 Everything unknown is an error, so that a mistake never allows more than was meant.
 
 Each section defines a *party*: a set of machines, roles or agents with the same permissions (see ``rules.py``).
-``tomllib`` parses the text but reports no line numbers, so ``_LineFinder`` scans the text again for those. ``_Reader``
-then validates the tables, and collects their problems, so that the user sees them together.
+``tomllib`` parses the text. ``_Reader`` then validates the tables, and collects their problems, so that the user sees
+them together. ``tomllib`` has line numbers only for syntax errors, so any other problem names its table and key.
 
 An *act* is something that a party can be allowed to do, such as "ask". A *grant* allows one party one act on one
 target: ``may.ask = ["clean"]`` above is one grant.
@@ -31,7 +31,7 @@ from msgspec import Struct
 
 from zmesh.base.lazy import load
 from zmesh.base.public import exported_from
-from zmesh.base.text_files import decode_text, normalize_newlines
+from zmesh.base.text_files import InvalidToml, decode_text, normalize_newlines, parse_toml
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
@@ -60,30 +60,36 @@ _RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:#\[zmesh 0\.7\+\] )+")
 
 @exported_from("zmesh.security")
 class PolicyProblem(Struct, frozen=True):
-    """An error in a line of a policy, and what to write instead. Line 0 stands for the whole file."""
+    """An error in a policy, and what to write instead. Without a line or a key, it concerns the whole file."""
 
     line: int
-    """The line number, starting at 1."""
+    """The line of a syntax error, starting at 1. It is 0 for other problems."""
     text: str
     """An explanation."""
+    key: str = ""
+    """The table and key that have the error, such as "robots.may.ask"."""
 
 
 @exported_from("zmesh.security")
 class PolicyError(ConfigurationError):
-    """A policy has errors. ``problems`` has them, in the order of the lines."""
+    """A policy has errors. ``problems`` has them."""
 
     def __init__(self, file: str, problems: Iterable[PolicyProblem]) -> None:
         self.file = file
         """The name of the policy's file."""
         self.problems = tuple(problems)
-        """The problems in the file, each with its line number."""
+        """The problems in the file, each with its place."""
         super().__init__(file, self.problems)
 
     def __str__(self) -> str:
-        return "\n".join(
-            f"{self.file}:{problem.line}: {problem.text}" if problem.line else f"{self.file}: {problem.text}"
-            for problem in self.problems
-        )
+        return "\n".join(map(self._describe, self.problems))
+
+    def _describe(self, problem: PolicyProblem) -> str:
+        if problem.line:
+            return f"{self.file}:{problem.line}: {problem.text}"
+        if problem.key:
+            return f"{self.file}: {problem.key}: {problem.text}"
+        return f"{self.file}: {problem.text}"
 
 
 def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = False) -> Policy:
@@ -91,27 +97,20 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
     With ``is_signed``, the examples are only counted, since they were checked before the policy was signed.
     """
-    # The import is deferred, because it is slow, and many meshes have no policy. ``load`` imports the module faster,
-    # with the garbage collector off. The statement after it only binds the name.
+    # ``load`` imports the module faster than ``parse_toml`` would, with the garbage collector off.
     load("tomllib")
-    import tomllib
-
-    text = _decode(data, file)
     try:
-        tables = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise PolicyError(file, [_syntax_problem(error, text)]) from None
-    except RecursionError:
-        raise PolicyError(file, [PolicyProblem(0, "its values are nested too deeply")]) from None
-    reader = _Reader(_scan(text).lines)
+        tables = parse_toml(_decode(data, file))
+    except InvalidToml as error:
+        raise PolicyError(file, [PolicyProblem(error.line, str(error))]) from None
+    reader = _Reader()
     policy = reader.read(tables, is_signed=is_signed)
     if reader.problems:
-        problems = sorted(reader.problems, key=lambda problem: problem.line)
-        raise PolicyError(file, problems[:MAX_PROBLEMS])
+        raise PolicyError(file, reader.problems[:MAX_PROBLEMS])
     return policy
 
 
-# -- bytes and lines ---------------------------------------------------------------------------------------------------
+# -- bytes -------------------------------------------------------------------------------------------------------------
 
 
 def strip_rule_prefixes(data: bytes) -> bytes:
@@ -123,7 +122,8 @@ def _decode(data: bytes, file: str) -> str:
     if len(data) > MAX_POLICY_BYTES:
         reason = f"the file has {len(data):,} bytes, but a policy can have at most {MAX_POLICY_BYTES:,}"
         raise PolicyError(file, [PolicyProblem(0, reason)])
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in data:
+    # A signed policy must be UTF-8, because a dry run appends to its bytes.
+    if b"\0" in data:
         raise PolicyError(file, [PolicyProblem(0, "the file is not UTF-8, but probably UTF-16: save it as UTF-8")])
     data = strip_rule_prefixes(data)
     try:
@@ -135,133 +135,11 @@ def _decode(data: bytes, file: str) -> str:
     return normalize_newlines(text)
 
 
-def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
-    """Convert an error of tomllib to a problem with a line number and advice."""
-    found = re.match(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", str(error), re.DOTALL)
-    reason = str(error)
-    line = 0
-    if found:
-        reason, number = found.groups()
-        line = int(number or text.count("\n") + 1)
-    written = text.split("\n")[line - 1] if 0 < line <= text.count("\n") + 1 else ""
-    twice = re.match(r"cannot declare \('([^']*)',\) twice", reason, re.IGNORECASE)
-    if twice:
-        return PolicyProblem(line, f"duplicate section [{twice[1]}]: merge the two under one header")
-    if reason == "Cannot overwrite a value":
-        return PolicyProblem(line, "duplicate key: put all names in one list")
-    advice = next((advice for pattern, advice in _SYNTAX_ADVICE if re.search(pattern, written)), "")
-    return PolicyProblem(line, f"{reason[:1].lower()}{reason[1:]}{advice}")
+# -- tables ------------------------------------------------------------------------------------------------------------
 
-
-# The first pattern that matches the faulty line selects the advice.
-_SYNTAX_ADVICE: Final = (
-    ("[\u201c\u201d\u201e\u2018\u2019]", '; replace the curly quotes with straight ones (")'),
-    (
-        "[\u00a0\u2007\u202f\u3000\u200b\ufeff]",
-        "; the line contains a non-ASCII space, such as a non-breaking space (U+00A0): replace it with a normal space",
-    ),
-    ("^```", "; remove the lines with ```"),
-    ("^[^\"']*=[^\"']*$", '; names must be quoted: may.ask = ["map"]'),
-)
-
-
-# A path names a place in the file, such as ("robots", "nodes", "0") for the first item of a list.
+# A path names a table or a key of the file, such as ("robots", "may", "ask").
 KeyPath = tuple[str, ...]
 T = TypeVar("T")
-
-_TOKENS: Final = re.compile(
-    r"""(?P<newline>\n)|(?P<comment>\#[^\n]*)
-    |(?P<multiline>\"{3}(?:\\.|[^\\])*?\"{3,5}|'{3}.*?'{3,5})
-    |(?P<text>"(?:\\.|[^"\\\n])*"|'[^'\n]*')
-    |(?P<word>[A-Za-z0-9_+:-]+)|(?P<sign>[\[\]{}=,.])""",
-    re.VERBOSE | re.DOTALL,
-)
-
-
-def _scan(text: str) -> _LineFinder:
-    finder = _LineFinder(text)
-    finder.read_all()
-    return finder
-
-
-class _TomlToken(Struct, frozen=True):
-    # The kind is the name of a group in ``_TOKENS``.
-    kind: str
-    text: str
-    line: int
-
-
-def _tokenize(text: str) -> Iterator[_TomlToken]:
-    """Yield the tokens of valid TOML. The last one is always a newline."""
-    line = 1
-    for found in _TOKENS.finditer(text):
-        yield _TomlToken(found.lastgroup or "", found[0], line)
-        line += found[0].count("\n")
-    yield _TomlToken("newline", "\n", line)
-
-
-class _LineFinder:
-    """Records the line on which each table, key and list item of valid TOML begins.
-
-    For example:
-
-        1  [robots]          ("robots",)
-        2  may.ask = [       ("robots", "may") and ("robots", "may", "ask")
-        3      "map"]        ("robots", "may", "ask", "0")
-
-    The keys within an inline table get no paths of their own.
-    """
-
-    def __init__(self, text: str) -> None:
-        self.lines: dict[KeyPath, int] = {}
-        self._tokens = _tokenize(text)
-
-    def read_all(self) -> None:
-        table: KeyPath = ()
-        dotted_key: list[str] = []
-        for token in self._tokens:
-            if token.kind in ("text", "word"):
-                dotted_key.append(_plain_key(token.text))
-            elif token.text == "=":
-                for end in range(1, len(dotted_key) + 1):
-                    self.lines.setdefault((*table, *dotted_key[:end]), token.line)
-                self._read_value((*table, *dotted_key))
-                dotted_key = []
-            elif token.kind == "newline" and dotted_key:
-                # A key without a value is a table's header.
-                table = tuple(dotted_key)
-                self.lines.setdefault(table, token.line)
-                dotted_key = []
-
-    def _read_value(self, path: KeyPath) -> None:
-        """Consume the tokens of a value, and record its items."""
-        open_brackets = 0
-        item_index = 0
-        for token in self._tokens:
-            if token.kind == "newline" and not open_brackets:
-                return
-            if token.kind in ("text", "multiline", "word"):
-                self.lines.setdefault((*path, str(item_index)), token.line)
-                item_index += 1
-            elif token.text in ("[", "{"):
-                open_brackets += 1
-            elif token.text in ("]", "}"):
-                open_brackets -= 1
-
-
-def _plain_key(token: str) -> str:
-    """Remove a key's quotes, and resolve its escapes."""
-    if token.startswith("'"):
-        return token[1:-1]
-    if not token.startswith('"'):
-        return token
-    import tomllib
-
-    (key,) = tomllib.loads(f"{token} = 0")
-    return key
-
-
-# -- tables ------------------------------------------------------------------------------------------------------------
 
 _MEMBERS: Final = {"nodes": "machine names", "roles": "role names", "capabilities": "capability names"}
 # These other spellings are accepted, because they are common and unambiguous.
@@ -285,12 +163,11 @@ _CONTINUE: Final = "go on"
 class _Reader:
     """Builds a policy from TOML tables, and collects their errors."""
 
-    def __init__(self, lines: Mapping[KeyPath, int]) -> None:
+    def __init__(self) -> None:
         self.problems: list[PolicyProblem] = []
-        self._lines = lines
         self._parties: dict[str, Party] = {}
         self._grants: list[Grant] = []
-        self._examples: list[tuple[int, str]] = []
+        self._examples: list[tuple[KeyPath, str]] = []
         self._needs_audit = False
         self._sealed: list[str] = []
         self._sealed_groups: list[str] = []
@@ -325,7 +202,7 @@ class _Reader:
     def _read_top_level(self, name: str, value: Any) -> None:
         """Read one top-level key: the examples, a setting, or the section of a party."""
         if name == "examples":
-            self._examples += self._strings((name,), value, "sentences")
+            self._read_examples((name,), value)
         elif name in self._settings:
             self._settings[name]((name,), value)
         elif isinstance(value, dict):
@@ -347,6 +224,9 @@ class _Reader:
         elif all(grant.act is Act.WATCH for grant in self._grants):
             self._report((), "the policy has only may.watch, so there would be nothing to watch: add may.publish-to")
 
+    def _read_examples(self, path: KeyPath, value: Any) -> None:
+        self._examples += [(path, text) for text in self._strings(path, value, "sentences")]
+
     def _read_audit(self, path: KeyPath, value: Any) -> None:
         if value not in (_REFUSE, _CONTINUE):
             self._report(
@@ -365,24 +245,18 @@ class _Reader:
     def _targets(self, path: KeyPath, value: Any, act: Act, what: str) -> list[str]:
         """The valid names and patterns in a list of targets for an act."""
         found = []
-        for line, name in self._strings(path, value, what):
+        for name in self._strings(path, value, what):
             if problem := target_problem(act, name):
-                self.problems.append(PolicyProblem(line, problem))
+                self._report(path, problem)
             else:
                 found.append(name)
         return found
 
     def _report(self, path: KeyPath, text: str) -> None:
-        self.problems.append(PolicyProblem(self._line(path), text))
+        self.problems.append(PolicyProblem(0, text, _dotted(path)))
 
-    def _line(self, path: KeyPath) -> int:
-        """Return the line of a path, or else of its nearest parent, or else 0."""
-        while path and path not in self._lines:
-            path = path[:-1]
-        return self._lines.get(path, 0)
-
-    def _strings(self, path: KeyPath, value: Any, what: str) -> list[tuple[int, str]]:
-        """The strings of a list, with their lines. A single string needs no brackets."""
+    def _strings(self, path: KeyPath, value: Any, what: str) -> list[str]:
+        """The valid strings of a list. A single string needs no brackets."""
         key = ".".join(path[1:] or path)
         values = [value] if isinstance(value, str) else value
         if not isinstance(values, list) or not all(isinstance(item, str) for item in values):
@@ -391,14 +265,14 @@ class _Reader:
         if not values:
             self._report(path, f"{key} is an empty list, which matches nothing: fill it in, or remove the line")
         found = []
-        for number, text in enumerate(values):
+        for text in values:
             if not text or text != text.strip() or not text.isprintable():
                 self._report(
-                    (*path, str(number)),
+                    path,
                     f"invalid name {text!r} in {key}: it must not be empty, or have leading or trailing spaces",
                 )
             else:
-                found.append((self._line((*path, str(number))), text))
+                found.append(text)
         return found
 
     def _read_party(self, name: str, table: Mapping[str, Any]) -> None:
@@ -413,7 +287,7 @@ class _Reader:
             elif key == "may":
                 self._read_grants(name, value)
             elif key == "examples":  # in TOML, what stands below the last header belongs to that table
-                self._examples += self._strings(path, value, "sentences")
+                self._read_examples(path, value)
             elif key in self._settings:
                 self._settings[key](path, value)
             else:
@@ -426,14 +300,14 @@ class _Reader:
         elif name != EVERYONE and not members:
             who = 'nodes = ["..."], roles = ["..."] or capabilities = ["..."]'
             self._report((name,), f"[{name}] has no members: add {who}")
-        self._parties[name] = Party(name, **members, line=self._line((name,)))
+        self._parties[name] = Party(name, **members)
 
     def _members(self, path: KeyPath, value: Any) -> Iterator[str]:
         kind = path[-1]
-        for line, text in self._strings(path, value, _MEMBERS[kind]):
+        for text in self._strings(path, value, _MEMBERS[kind]):
             problem = _member_problem(kind, text)
             if problem:
-                self.problems.append(PolicyProblem(line, problem))
+                self._report(path, problem)
             else:
                 yield text
 
@@ -455,12 +329,12 @@ class _Reader:
                 self._grant(party, KEYS[key], at, value)
 
     def _grant(self, party: str, act: Act, path: KeyPath, value: Any) -> None:
-        for line, target in self._strings(path, value, "names"):
+        for target in self._strings(path, value, "names"):
             problem = target_problem(act, target)
             if problem:
-                self.problems.append(PolicyProblem(line, problem))
+                self._report(path, problem)
             else:
-                self._grants.append(Grant(party, act, target, line))
+                self._add_grant(party, act, target, path)
 
     def _grant_everything(self, party: str, path: KeyPath, value: Any) -> None:
         if value != _EVERYTHING:
@@ -468,13 +342,17 @@ class _Reader:
                 path, 'the only value of may.do is "everything"; to grant less, name the action: may.ask = ["..."]'
             )
             return
-        self._grants += [Grant(party, act, target, self._line(path)) for act, target in EVERYTHING]
+        for act, target in EVERYTHING:
+            self._add_grant(party, act, target, path)
 
     def _grant_administration(self, party: str, path: KeyPath, value: Any) -> None:
         if value is not True:
             self._report(path, "write may.administer = true, or remove the line")
             return
-        self._grants.append(Grant(party, Act.ADMINISTER, ANYTHING, self._line(path)))
+        self._add_grant(party, Act.ADMINISTER, ANYTHING, path)
+
+    def _add_grant(self, party: str, act: Act, target: str, path: KeyPath) -> None:
+        self._grants.append(Grant(party, act, target, _dotted(path)))
 
     # -- undefined names -----------------------------------------------------------------------------------------------
 
@@ -517,24 +395,24 @@ class _Reader:
                 )
             else:
                 continue
-            self.problems.append(PolicyProblem(grant.line, text))
+            self.problems.append(PolicyProblem(0, text, grant.key))
 
     def _check_member_capabilities(self, offered: PatternIndex, names: list[str]) -> None:
         """Report sections that select their members by a capability that nobody may offer."""
         for party in self._parties.values():
-            for number, name in self._while_few_problems(enumerate(party.capabilities)):
+            for name in self._while_few_problems(party.capabilities):
                 if offered.covering(words_of(Act.OFFER, name)) is None:
                     text = f"{_nobody_offers(name, names)}, so [{party.name}] would have no members"
-                    self._report((party.name, "capabilities", str(number)), text)
+                    self._report((party.name, "capabilities"), text)
 
     def _check_roles(self) -> None:
         for party in self._parties.values():
-            for number, role in enumerate(party.roles):
+            for role in party.roles:
                 if not NAME_PATTERN.fullmatch(role):
                     text = f"invalid role name {role!r}: " + (
                         _SEVERAL_NAMES_ADVICE if "," in role else "use only letters, digits, '.', '_' and '-'"
                     )
-                    self._report((party.name, "roles", str(number)), text)
+                    self._report((party.name, "roles"), text)
 
     def _check_state_holders(self, policy: Policy) -> None:
         """Check that some machine may read and write everything, and so can hold shared state and locks."""
@@ -545,17 +423,22 @@ class _Reader:
                 f"no machine is allowed to store the keys that {uses[0].party} may {uses[0].act}: grant may.read = "
                 '[">"] and may.write = [">"] to the machines that should store shared state'
             )
-            self.problems.append(PolicyProblem(uses[0].line, text))
+            self.problems.append(PolicyProblem(0, text, uses[0].key))
 
     def _check_examples(self, policy: Policy) -> None:
-        for line, text in self._while_few_problems(self._examples):
+        for path, text in self._while_few_problems(self._examples):
             try:
-                example = parse_sentence(text, policy, line)
+                example = parse_sentence(text, policy)
             except UsageError as error:
-                self.problems.append(PolicyProblem(line, str(error)))
+                self._report(path, str(error))
                 continue
             if problem := example_problem(example, policy):
-                self.problems.append(PolicyProblem(line, problem))
+                self._report(path, problem)
+
+
+def _dotted(path: KeyPath) -> str:
+    """Write a path as a dotted key of TOML."""
+    return ".".join(part if re.fullmatch(r"[\w-]+", part) else repr(part) for part in path)
 
 
 def _member_problem(kind: str, text: str) -> str:

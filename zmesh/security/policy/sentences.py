@@ -61,8 +61,6 @@ class PolicySentence(Struct, frozen=True):
     """The target of the operation, which may be a pattern."""
     is_allowed: bool = True
     """True if the sentence says "may", and False if it says "may not"."""
-    line: int = 0
-    """The line in the policy's file, or 0 for a question."""
 
     def __str__(self) -> str:
         target = "" if self.act is Act.ADMINISTER else f" {self.target}"
@@ -79,17 +77,17 @@ _SENTENCE_FORM: Final = "write 'WHO may ask WHAT' or 'WHO may not publish to GRO
 _PERMISSION_FORM: Final = "write a permission such as 'ask summarize' (call that function) or 'read news/>'"
 
 
-def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
+def parse_sentence(text: str, policy: Policy) -> PolicySentence:
     """Parse an example or a question, which may leave out ``may``. Raises ``UsageError``."""
-    return _parse(text, policy, line, typed=text, form=_SENTENCE_FORM)
+    return _parse(text, policy, typed=text, form=_SENTENCE_FORM)
 
 
 def parse_permission(text: str) -> PolicySentence:
     """Parse a token's permission, which is a sentence without ``WHO may``. Raises ``UsageError``."""
-    return _parse(f"{EVERYONE} may {text}", Policy((), ()), 0, typed=text, form=_PERMISSION_FORM)
+    return _parse(f"{EVERYONE} may {text}", Policy((), ()), typed=text, form=_PERMISSION_FORM)
 
 
-def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> PolicySentence:
+def _parse(text: str, policy: Policy, *, typed: str, form: str) -> PolicySentence:
     """Parse a full sentence. Error messages quote ``typed``, the user's own input, and give ``form`` as advice."""
     found = _SENTENCE.fullmatch(text.strip())
     if found is None:
@@ -107,7 +105,7 @@ def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> Po
     problem = target_problem(act, target) if target and act is not Act.SEND else ""
     if problem:
         raise UsageError(problem)
-    return PolicySentence(found["who"], act, target or ANYTHING, found["no"] is None, line)
+    return PolicySentence(found["who"], act, target or ANYTHING, found["no"] is None)
 
 
 def is_named(who: str, policy: Policy) -> bool:
@@ -240,7 +238,7 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
         return f"the example {str(example)!r} fails: no rule allows it; the rule {answer.missing} would"
     if not answer.grants:
         return ""
-    return f"the example {str(example)!r} fails: line {answer.grants[0].line} says that {answer.grants[0]}"
+    return f"the example {str(example)!r} fails: {answer.grants[0].key} says that {answer.grants[0]}"
 
 
 def nearest_name(name: str, known: Iterable[str]) -> str:
