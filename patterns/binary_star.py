@@ -555,7 +555,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         heartbeat = SendMessage(OWN_STATUS, encode_status(status))
         if not self._is_claiming:
             return [heartbeat]
-        # A claim is a separate message, because older versions reject a status with extra fields.
+        # A claim is a separate message, because the protocol's status has a fixed layout without a field for it.
         claim = SendMessage(OWN_STATUS, [_CLAIM.pack(_CLAIM_LETTER, self._status_number)])
         return [claim, heartbeat]
 

@@ -525,7 +525,6 @@ pub const AgentNetwork = struct {
             self.is_connected = true;
             self.backoff_ms = 0;
             self.unanswered_since = null;
-            // A node of 0.8 refuses this, and runs all writes in order.
             if (self.config.lanes) self.dealer.send(.{}, "zmesh.lanes", "{}", null);
             return self.probe();
         }

@@ -30,7 +30,7 @@ from tests.security.makers import (
 from zmesh import NetworkConfig
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.security import parse_join_string
-from zmesh.security.crypto.keys import IdentityFile, NodeKeys, save, signing_public_of
+from zmesh.security.crypto.keys import IdentityFile, NodeKeys, save, signing_public_of, write_private
 from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import IdentityLock, RunningNode, default_node_name
 from zmesh.tools import main as shell
@@ -147,6 +147,25 @@ def test_a_founder_finds_what_earlier_versions_have_stored_under_numbered_names(
 def test_a_released_name_is_taken_again_with_the_same_keys(founder: Keystore) -> None:
     first, second = identity_of(founder), identity_of(founder)
     assert (first.node_id, first.curve_public, first.certificate) == (HOST, second.curve_public, second.certificate)
+
+
+def test_a_node_of_another_version_counts_only_while_it_holds_its_name(
+    founder: Keystore, claim: Callable[..., IdentityLock]
+) -> None:
+    nodes = founder.node_store
+    claim(founder, "desk").announce(ADDRESSES)
+    later = claim(founder, "desk/2")
+    announcement = json.dumps({"pid": 4711, "addresses": [], "protocol_version": 99}).encode()
+    write_private(nodes.path("desk/2") / "running.json", announcement)
+    (found,) = nodes.running_other_versions()
+    assert found.describe_mismatch("this node").startswith(
+        "the node 'desk/2' on this machine (process 4711) runs zmesh 0.99, but this node runs"
+    )
+    later.release()
+    # A crash leaves the announcement behind, and a power cut may empty it.
+    for leftover in announcement, b"":
+        write_private(nodes.path("desk/2") / "running.json", leftover)
+        assert nodes.running_other_versions() == []
 
 
 def test_releasing_twice_does_not_affect_the_next_holder(founder: Keystore, claim: Callable[..., IdentityLock]) -> None:

@@ -146,7 +146,7 @@ class Encoding(enum.IntEnum):
     """
 
     BYTES = 0
-    """Opaque bytes. This is the default, and the encoding of all messages from nodes before version 0.6.0."""
+    """Opaque bytes, which is the default."""
     JSON = 1
     """One JSON value in UTF-8."""
     PACKED = 2

@@ -409,7 +409,6 @@ impl Driver {
                     (_, outcome) => return Ok(outcome),
                 }
                 if state.uses_lanes {
-                    // A node of 0.8 refuses this, and runs all writes in order.
                     Request::new("zmesh.lanes", json!({})).send(socket, UNWATCHED)?;
                 }
                 state.is_ready = self.subscription.is_none();

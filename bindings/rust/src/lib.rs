@@ -35,7 +35,7 @@ impl AgentNetworkManager {
     /// Like `join_network`, but a busy receiver delays only the writes to its id, capability or topic.
     ///
     /// Writes to different destinations can then overtake each other. The node also cancels a call that has timed out
-    /// or was dropped, once other calls need its slot or its memory. A node of 0.8 does neither.
+    /// or was dropped, once other calls need its slot or its memory.
     pub async fn join_with_lanes(config: NetworkConfig) -> Result<Self> {
         Self::join(config, true).await
     }
