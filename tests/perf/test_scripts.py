@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST
 from tests.support.real_fixtures import source_of
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
@@ -232,7 +232,7 @@ def test_cliffs_compares_options_with_a_plain_send(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_cliffs_measures_the_last_release_too(rows_of: Any, tmp_path: Path) -> None:
-    release = source_of(RELEASES[-1].name, tmp_path)
+    release = source_of(LATEST, tmp_path)
     rows = rows_of("cliffs.py", "--case", "sends/64", "--scale", 0.001, "--row", "by id", "--against", release)
     assert min(row["value"] for row in rows if row["metric"] == "times_the_other") > 0
 

@@ -16,9 +16,6 @@ VERSIONS = {
     "b80be998": "0.11.0",
 }
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
-COMMITS_WITH_JOBS = list(VERSIONS)[2:]
-COMMITS_WITH_CLIENTS = list(VERSIONS)[3:]
-COMMITS_WITH_ACTORS = list(VERSIONS)[4:]
 LATEST = list(VERSIONS)[-1]
 
 
