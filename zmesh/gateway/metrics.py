@@ -441,7 +441,7 @@ def _disk(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Met
     home = network.config.home
     family = GaugeMetricFamily("zmesh_disk_bytes", "Size of the node's files.", labels=[*base_labels, "content"])
     store = _store_node(network)
-    replicas = () if store is None else store.replicas or ()
+    replicas = () if store is None else store.replicas
     for content, paths in _files(Keystore(home, network.info().mesh), network.node_id, replicas).items():
         size = sum(_size(path) + _size(path.with_name(f"{path.name}-wal")) for path in paths)
         family.add_metric([*base_labels.values(), content], size)

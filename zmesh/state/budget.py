@@ -141,7 +141,7 @@ class StoreBudget:
 
     The Raft leader attaches the store's usage to its replies, and etcd is asked for it. A node checks new work against
     that before it sends anything. Replicas apply every command regardless, so they cannot diverge, whatever their
-    versions and settings. Work that was admitted can exceed the limit, since it has to finish to free its space.
+    settings. Work that was admitted can exceed the limit, since it has to finish to free its space.
     """
 
     def __init__(
