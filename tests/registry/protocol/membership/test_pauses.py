@@ -9,8 +9,15 @@ import pytest
 from tests.registry.protocol.membership.test_monitoring import Machines, nodes
 from tests.subjects.membership import MembershipMesh, ResizingMembershipSubject
 from zmesh.base.config import MembershipSettings
-from zmesh.base.records import AccusationReason, MemberEventKind
-from zmesh.registry.protocol.messages import Heartbeat, Refutation, SendToNode, SuspectQuery
+from zmesh.base.records import Accusation, AccusationReason, MemberEventKind
+from zmesh.registry.protocol.messages import (
+    Heartbeat,
+    MembershipMessage,
+    Proposal,
+    Refutation,
+    SendToNode,
+    SuspectQuery,
+)
 from zmesh.testing.conditions import EVERYONE, Rule, between
 from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -29,6 +36,11 @@ def wide_mesh() -> Machines:
 
 def observers_of(mesh: Machines, name: str) -> tuple[str, ...]:
     return mesh.node(name).machine.view.neighbours(name)
+
+
+def is_accusation_as_lossy(message: MembershipMessage) -> bool:
+    statements = message.statements if isinstance(message, Proposal) else ()
+    return any(isinstance(each, Accusation) and each.reason is AccusationReason.LOSSY for each in statements)
 
 
 def test_idle_node_sends_two_heartbeats_per_second_and_nothing_else() -> None:
@@ -182,7 +194,20 @@ def test_mesh_that_grows_and_shrinks_agrees_and_removes_nobody_healthy(seed: int
     assert run_trial(draw_scenario(ResizingMembershipSubject.settings, seed), ResizingMembershipSubject).failure == ""
 
 
-@pytest.mark.slow
 def test_an_accusation_as_lossy_removes_nobody_once_the_view_is_small() -> None:
-    """With this seed, one node finds a healthy neighbour lossy, and then a third of the nodes leave."""
-    assert run_trial(draw_scenario(ResizingMembershipSubject.settings, 3002), ResizingMembershipSubject).failure == ""
+    """One node finds a healthy neighbour lossy, and then the view becomes small, where one accuser is a quorum."""
+    mesh = Machines(nodes(5, 1), settings=WIDE)
+    healthy = mesh.names[0]
+    accuser = observers_of(mesh, healthy)[0]
+    loss = Rule((healthy,), (accuser,), loss=0.7)
+    mesh.world.network.apply(loss)
+    while not any(is_accusation_as_lossy(message) for _, _, message in mesh.sent):
+        assert mesh.world.now < 200.0
+        mesh.world.run_for(0.1)
+    mesh.world.network.lift(loss)
+    leaving = mesh.node([name for name in mesh.names if name not in (healthy, accuser)][-1])
+    leaving.host.call(leaving.leave)
+    leaving.host.kill()
+    mesh.world.run_for(30.0)
+    assert mesh.reported(MemberEventKind.DIED) == set()
+    assert mesh.complaints() == []
