@@ -208,7 +208,7 @@ class Cow(pydantic.BaseModel):
         (Credit | np.ndarray, CREDIT, None),
         (Cat | Cow, Cow(), None),
         (Annotated[Cat | Cow, pydantic.Field(discriminator="kind")], Cow(), None),
-        (Strict | Open, Strict(cents=1), None),  # a released node would refuse the name
+        (Strict | Open, Strict(cents=1), None),  # another reader would refuse the name
         (Open | Cat | Strict, Open(cents=1), None),  # and here it would keep it
     ],
 )

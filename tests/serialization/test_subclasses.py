@@ -315,7 +315,7 @@ def test_name_imports_nothing_and_selects_only_a_subclass(name):
 @pytest.mark.parametrize(
     "names",
     [
-        ["StoredUser", "User"],  # as version 0.5.0 sends them
+        ["StoredUser", "User"],  # as a stored value may have them
         ["User", "__main__:StoredUser", f"{__name__}:User"],
         ["User", "stubs:StoredUser", "stubs:User"],
         ["User", "stubs:Absent", "stubs:StoredUser", "stubs:User"],

@@ -32,7 +32,7 @@ from zmesh.messaging.validation import (
     check_wait_for_ready,
 )
 from zmesh.serialization.encoding import UNREADABLE, read_untyped, write
-from zmesh.serialization.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
+from zmesh.serialization.sending import has_instances, ignores_unknown_keys, with_likely_names, write_with_class_names
 from zmesh.serialization.wire import NAMES_CLASSES
 
 Target = Callable[..., Any] | FunctionInfo | str
@@ -191,9 +191,10 @@ class Callee(NamedTuple):
         if worker_wants_all_names:
             return pack_named(self.name, named, write_with_class_names)
 
-        # An old worker takes a class name for an unknown field, so add names only where such a field is ignored.
+        # The worker may have loaded a subclass since it described the function. But an external function that takes
+        # MessagePack gets the payload as it is, so add names only where an unknown key is ignored.
         for name, schema in description.arguments.get("properties", {}).items():
-            if name in named and has_instances([named[name]]) and accepts_class_names(schema):
+            if name in named and has_instances([named[name]]) and ignores_unknown_keys(schema):
                 named[name] = with_likely_names(named[name])
         return pack_named(self.name, named)
 

@@ -268,7 +268,7 @@ class Step:
         """Encode the call without the details that may differ in a later attempt, or return None."""
         if self.strict_checksum_count > 0 and self._has_temporary_path:
             # Leave out the names of temporary files, which are new in each attempt. The ordinary checksums include
-            # them, because they must match those of version 0.7.
+            # them, because they must match the checksums in stored histories.
             checksums = self.checksums(is_in_use, ignores_temporary=True)
             return canonical((self.id, *checksums.values()))
         if self.id is not None:

@@ -291,7 +291,7 @@ def _takes_by_position(function: Callable[..., Any], signature: Signature) -> bo
 
 
 async def serve_subscribers_of_actor(cls: Any, network: Any) -> list[Agent]:
-    """Subscribe the methods of an actor. One that cannot be served only gets a warning, as in earlier versions."""
+    """Subscribe the methods of an actor. One that cannot be served only gets a warning."""
     agents = []
     for name in dir(cls):
         options = subscriber_options_of(inspect.getattr_static(cls, name, None))

@@ -67,8 +67,8 @@ def names_in(data: dict[Any, Any]) -> list[str]:
     """Return the class names in an encoded instance, the most specific first.
 
     ``CLASS_KEY`` normally holds a short name, the lineage, and the undeclared fields, as in
-    ``["Animal", "zoo:Dog", "zoo:Animal", ".breed"]``. The result is then the lineage. Version 0.5.0 and JSON callers
-    send only short names, which are returned instead.
+    ``["Animal", "zoo:Dog", "zoo:Animal", ".breed"]``. The result is then the lineage. JSON callers and some stored
+    values have only short names, which are returned instead.
     """
     given = data.get(CLASS_KEY)
     entries = given[: MAX_CLASS_NAMES + 1] if isinstance(given, list) else [given]

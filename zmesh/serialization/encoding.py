@@ -159,7 +159,7 @@ def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
     """Decode a message's payload to the reader's type, by its ``Encoding``. Raises ``Mismatch``.
 
     Opaque bytes stay bytes, unless the receiver has declared another type. Then they are read as by ``unpack``, or else
-    as a string in UTF-8, so that byte-level senders and those of earlier versions reach typed receivers.
+    as a string in UTF-8, so that byte-level senders reach typed receivers.
     """
     # ``Encoding.BYTES`` is 0, so any other value means that the sender has declared JSON or MessagePack.
     if encoding:
@@ -193,7 +193,7 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
 def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
     """Warn if a decoded value has an instance whose class was guessed between two with the same fields.
 
-    That happens when the payload names no class. Earlier versions packed no names, and neither does a sender that has
+    That happens when the payload names no class. A stored value may have no names, and a sender adds none if it has
     loaded only one of the two classes. ``advice`` is formatted with the names of both.
     """
     for union, union_values in graph.columns(reader.type, (value,), graph.OVERLAPS):

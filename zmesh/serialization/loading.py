@@ -152,8 +152,7 @@ class Loader:
     def _load_or_coerce(self, kind: Type, value: Any) -> Any:
         """Load a value, and let pydantic coerce it if it has the wrong type.
 
-        The fallback keeps the behaviour of version 0.4.0, which left a whole argument to pydantic if msgspec could not
-        check it, and so accepted "5" for 5.
+        The fallback applies only if msgspec cannot check the whole argument. For example, pydantic accepts "5" for 5.
         """
         try:
             return self._load(kind, value)

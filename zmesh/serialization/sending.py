@@ -95,7 +95,7 @@ def _prepare_subclass_instance(declared: Record, value: Any) -> Any:
     data = as_data(value, {}) if converted is value else converted
 
     if type(data) is not dict or declared.is_root:
-        # The value is sent as its declared class. It is not tagged, because version 0.4.0 could not read that.
+        # The value is sent as its declared class. Only the members of unions are tagged.
         dropped = [field.name for field in own.fields[len(declared.fields) :]]
         reason = "it is not encoded as a map, so it has no room for a name. Add its class to the annotation"
         warn_once(classes.describe_loss(classes.full_name(cls), declared.cls, dropped, reason))
@@ -156,7 +156,7 @@ def _prepare_union_value(union: Alternatives, value: Any) -> Any:
     if not fitting_rivals:
         return converted
 
-    # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field.
+    # If the class forbids or keeps unknown fields, another MessagePack reader would refuse the name or store it.
     name_would_harm = core.forbids_unknown or core.keeps_unknown
     if name_would_harm and _wins_without_name(union, member, fitting_rivals):
         return converted
@@ -282,14 +282,8 @@ def with_likely_names(value: Any) -> Any:
     return value
 
 
-def accepts_class_names(schema: Schema) -> bool:
-    """Whether class names may be sent to a receiver with this schema.
-
-    A receiver may ask for names explicitly. A worker of version 0.4.0 does not understand them, so they are safe only
-    if every map in its schema is a class that ignores unknown keys.
-    """
-    if schema.get(wire.NAMES_CLASSES):
-        return True
+def ignores_unknown_keys(schema: Schema) -> bool:
+    """Whether a schema has maps, and each is a class that ignores unknown keys such as ``CLASS_KEY``."""
     parts = list(subschemas(schema))
     is_typed = all(part.keys() & {"type", "anyOf", "oneOf", "enum", "const", "$ref"} for part in parts)
     maps = [part for part in parts if part.get("type") == "object"]
@@ -359,7 +353,7 @@ def _gets_name(cls: Any, record: Record | None, names_all: bool) -> bool:
     is_subclass = len(classes.lineage(cls)) > 1
     if record is None:
         return names_all or is_subclass
-    # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a field.
+    # A subclass that forbids unknown fields is not named, because another MessagePack reader would refuse the name.
     # No field is lost silently, because the base class refuses the subclass's added fields.
     is_nameable_subclass = is_subclass and not record.forbids_unknown
     wants_name = names_all or is_nameable_subclass or classes.has_twin(record)

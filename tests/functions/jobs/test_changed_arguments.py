@@ -19,7 +19,6 @@ from tests.functions.jobs.test_store import Stored
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
 from zmesh.functions.jobs.replay.history import decode_entry, encode_entry
-from zmesh.functions.jobs.replay.legacy import needs_format_6
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.state.protocol.kv_store import Put
 from zmesh.testing import FakeContext
@@ -484,7 +483,7 @@ async def test_a_history_of_format_5_resumes_without_the_changes_that_it_has_dis
     await start(rig, program)
     await rig.until(JobState.ASKING)
     (stored,) = [entry for entry in await history_of(rig) if "/step " in entry.key]
-    assert needs_format_6(decode_entry(stored.value))
+    assert decode_entry(stored.value).changes
     put = Put(stored.key, encode_entry(msgspec.msgpack.decode(stored.value)[:13]))
     await rig.store.call(lambda: Stored(rig.store.network).write(put))
     await rig.restart()

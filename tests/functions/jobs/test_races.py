@@ -15,8 +15,6 @@ from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed, serve
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
-from zmesh.functions.jobs.replay.arguments import decode_job_arguments
-from zmesh.functions.signatures import Signature
 from zmesh.state.protocol.kv_store import Delete, Put
 
 pytestmark = pytest.mark.computes
@@ -59,9 +57,6 @@ class RaceRig(Rig):
         prefix = JobKeys("job").data_by_uid(self.job.id)
         entries, _ = await self.store.call(lambda: Stored(self.store.network).strong.items(prefix, 5.0))
         return {entry.key.removeprefix(prefix): entry for entry in entries}
-
-    async def record(self):
-        return await self.store.call(lambda: Stored(self.store.network).record(JobKeys("job").status + self.job.id))
 
     async def replay(self, body, changed=None, *, delay_s=0.0):
         """What a body returns the first time. Two replays must return the same, without effects and without delay."""
@@ -519,20 +514,36 @@ async def test_a_history_of_format_5_resumes_with_its_timeouts_and_keys(rig):
     assert (await rig.finish(), seen[1], len(rig.effects)) == ("yes", seen[0], 2)
 
 
+async def store_in_wrapped_form(rig):
+    """Rewrite a job's defaults, and the tag of its open key, to their other stored forms."""
+    stored = (await rig.data()).get("defaults")
+    guard = msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None})
+    wrapped = msgspec.msgpack.encode([{}, guard, [], b"", stored.value if stored else b""])
+    keys = JobKeys("job")
+
+    async def rewrite():
+        store = Stored(rig.store.network)
+        record = await store.strong.value(keys.open + rig.job.id, 5.0)
+        await store.write(Put(keys.data_by_uid(rig.job.id) + "defaults", wrapped))
+        await store.write(Put(record.key, b"6" + record.value[1:]))
+
+    await rig.store.call(rewrite)
+
+
 @on_rig
-async def test_a_job_without_a_race_does_not_need_format_6(rig):
-    async def body(context):
-        await asyncio.sleep(0.1)
-        await thread(0.1)
-        await asyncio.wait_for(asyncio.gather(context.step(rig.draw), context.step(rig.draw)), 10)
-        return context.key()
+async def test_a_job_whose_stored_defaults_are_wrapped_and_empty_resumes(rig):
+    async def job(context: zmesh.Context) -> str:
+        return await context.input("Filed?")
 
-    await rig.replay(body)
-    assert (await rig.record()).format == 5
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await store_in_wrapped_form(rig)
+    await rig.restart()
+    assert await rig.finish() == "yes"
 
 
 @on_rig
-async def test_a_job_of_format_6_keeps_its_defaults_where_format_5_cannot_decode_them(rig):
+async def test_a_job_whose_stored_defaults_are_wrapped_resumes_with_them(rig):
     def version(default):
         async def job(context: zmesh.Context, number: int = default) -> int:
             await asyncio.gather(asyncio.sleep(0.1), context.sleep(0.2))
@@ -543,9 +554,6 @@ async def test_a_job_of_format_6_keeps_its_defaults_where_format_5_cannot_decode
 
     await rig.start(version(1))
     await rig.until(JobState.ASKING)
+    await store_in_wrapped_form(rig)
     await rig.restart(version(2))
-    assert (await rig.record()).format == 6
-    stored = (await rig.data())["defaults"].value
-    with pytest.raises(zmesh.InvalidArguments, match=r"needs zmesh 0\.6"):
-        decode_job_arguments(Signature(version(1)), b"\x80", stored)
     assert await rig.finish() == 1

@@ -57,26 +57,35 @@ def test_a_malformed_record_is_ignored(value):
     ("record", "tag"),
     [
         (NEW, b"q"),
-        (replace(NEW, format=4), b"q"),
-        (replace(NEW, format=5), b"Q"),
-        (replace(NEW, format=6), b"6"),
-        (replace(NEW, format=6, concurrency_key="held"), b"Q"),
-        (declined(replace(CLAIMED, format=6), "why", is_blocked=True), b"6"),
-        (replace(NEW, state=JobState.CANCELLED), b"C"),
-        (declined(CLAIMED, "why", is_blocked=True), b"Q"),
-        (declined(CLAIMED, "why", is_blocked=False), b"q"),
+        (replace(NEW, format=6), b"q"),
+        (replace(NEW, state=JobState.CANCELLED), b"c"),
+        (declined(CLAIMED, "why", is_blocked=True), b"q"),
     ],
 )
-def test_only_the_open_key_hides_a_job_from_earlier_versions(record, tag):
+def test_both_keys_of_a_job_begin_with_the_letter_of_its_state(record, tag):
     put_open, put_status = KEYS.open_writes("id", record)
-    assert (put_open.value[:1], put_status.value[:1]) == (tag, record.state[0].encode())
+    assert (put_open.value[:1], put_status.value[:1]) == (tag, tag)
     assert read_record(put_open.value) == read_record(put_status.value) == record
+
+
+@pytest.mark.parametrize(
+    ("record", "tag"),
+    [
+        (replace(NEW, format=5), b"Q"),
+        (replace(NEW, format=6), b"6"),
+        (replace(ASKING, format=5), b"A"),
+        (replace(ASKING, format=6), b"6"),
+        (replace(NEW, state=JobState.CANCELLED), b"C"),
+    ],
+)
+def test_a_stored_open_key_may_begin_with_a_capital_or_a_six(record, tag):
+    assert read_record(tag + write_record(record)[1:]) == record
 
 
 def test_a_declined_job_keeps_its_question_unless_it_is_blocked():
     asking = replace(ASKING, declined_by=("b 1 1",))
     released = replace(NEW, starts=1, obstacle="x" * 4096, declined_by=("b 1 1", "a 1 1"))
-    assert declined(asking, "x" * 5000, is_blocked=True) == replace(released, is_blocked=True, format=5)
+    assert declined(asking, "x" * 5000, is_blocked=True) == replace(released, is_blocked=True)
     waiting = replace(released, state=JobState.ASKING, question="Why?", question_id="q")
     assert declined(asking, "x" * 5000, is_blocked=False) == waiting
     assert without_worker_fields(replace(ASKING, is_blocked=True)) == replace(NEW, state=JobState.ASKING, starts=1)

@@ -924,22 +924,6 @@ async def test_a_cleanup_that_keeps_crashing_its_worker_is_given_up(rig):
     assert rig.effects == ["cleanup"] * 4
 
 
-@pytest.mark.parametrize(("step_id", "is_hidden"), [(None, False), ("first", True)])
-@on_rig
-async def test_a_job_is_hidden_from_earlier_workers_only_if_they_could_not_replay_it(rig, step_id, is_hidden):
-    async def job(context: zmesh.Context) -> str:
-        await context.step_with(id=step_id)(rig.tell, "first")
-        await context.sleep(1)
-        return await context.input("Enough?")
-
-    async def stored_record():
-        return await Stored(rig.store.network).record(JobKeys("job").status + rig.job.id)
-
-    await rig.start(job)
-    await rig.until(JobState.ASKING)
-    assert (await rig.store.call(stored_record)).is_hidden == is_hidden
-
-
 @on_rig
 async def test_a_cleanup_gets_the_grace_period_from_when_it_has_a_slot(rig, caplog):
     async def job(context: zmesh.Context, busy_s: float) -> None:

@@ -216,8 +216,8 @@ async def test_a_cancelled_job_stays_in_the_queue_only_if_its_function_was_inter
         "new": ({}, False),
         "backoff": ({"starts": 1, "wakes_ms": FAR_MS}, False),
         "blocked": ({"starts": 1, **BLOCKED}, False),
-        "earlier version": ({"starts": 1, "worker": "w 1 1", "worker_format": 0}, False),
-        "later version": ({"starts": 1, "worker_format": 6}, True),
+        "format 4": ({"starts": 1, "worker": "w 1 1", "worker_format": 0}, False),
+        "format 6": ({"starts": 1, "worker_format": 6}, True),
     }
     for job_id, (fields, cleans_up) in cases.items():
         job = await stored.add(job_id, **({"worker_format": 5} | fields))

@@ -23,9 +23,7 @@ from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, unt
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobOutput, JobState, JobStatus, JobStep
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
-from zmesh.serialization.encoding import is_json, read_untyped, write
-from zmesh.serialization.sending import accepts_class_names
-from zmesh.serialization.wire import CLASS_MARK
+from zmesh.serialization.encoding import is_json
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
@@ -251,12 +249,6 @@ class LocalJob:
         if early:
             await answer_early(store, self.id, data, _checked_question_id(question_id))
             return
-        has_class_names = CLASS_MARK in data and not is_json(data)
-        if has_class_names:
-            status = await self.status()
-            if not accepts_class_names(status.schema or {}):
-                # Remove the names, because a worker with an older version of zmesh would mistake them for fields.
-                data = write(read_untyped(data))
         await answer_question(store, self.id, data, question_id)
 
     async def cancel(self, *, children: bool) -> bool:

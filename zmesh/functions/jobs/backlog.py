@@ -5,8 +5,8 @@ These jobs are the function's *backlog*, which users know as its job queue.
 Job sizes are rounded up to *size classes* (see ``backlog_bytes``):
 
 - The ordinary classes double in size. Class 10 counts as 2**10 bytes, and class 20 (``MAX_SIZE_CLASS``) as 1 MiB.
-- Each *oversize* class adds 1 MiB, so class 21 counts as 2 MiB. Earlier versions of zmesh do not know these classes, so
-  such a job is counted twice: in its own class, and in class 20.
+- Each *oversize* class adds 1 MiB, so class 21 counts as 2 MiB. Such a job is counted twice: in its own class, and in
+  class 20.
 
 A *grant* is a node's own allowance to spawn more jobs of one class, before it must check the free space again.
 """
@@ -141,7 +141,7 @@ class JobBacklog:
 
         # The first MiB of each oversize job is included above, so add only the rest.
         for size_class in OVERSIZE_CLASSES:
-            # An oversize count can be too high, because an earlier version does not lower it when it cancels a job.
+            # A stored oversize count can be too high, because formats before 6 count an ended job only in class 20.
             count = min(unfinished_by_class[size_class], unfinished_by_class[MAX_SIZE_CLASS])
             used_bytes += count * (backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS))
 

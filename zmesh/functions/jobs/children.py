@@ -67,7 +67,7 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
         store = await store_of(function)
         while True:
             child, entry = await store.read(job_id)
-            # The field may be empty, because a worker of an earlier version drops it.
+            # The field is empty in a record of format 3 or 4.
             is_child = child.parent_uid in ("", parent.record.uid)
             if not (is_child and needs_retry(child, parent.record)):
                 return

@@ -324,11 +324,9 @@ class Execution(JobInvocation):
 
         # Store the defaults that decoding has filled in, so that later attempts get the same arguments.
         if arguments.defaults_to_store is not None:
-            self._journal.add(self._journal.prepare_defaults_write(arguments.defaults_to_store))
+            self._journal.add(self._journal.prepare_value_write(JOB_DEFAULTS, arguments.defaults_to_store))
         if arguments.is_volatile:
-            # A default such as a random id must be stored before the function can use it. Workers with an older
-            # storage format would not restore it, so they must not resume this job.
-            self.claim.require_format_5()
+            # A default such as a random id must be stored before the function can use it.
             await self._journal.flush_shielded()
         return arguments.values
 

@@ -24,8 +24,7 @@ JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
 # A larger number of seconds is most likely a timestamp.
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 DEFAULT_BACKOFF: Final = Backoff(1.0, 300.0)
-# The gateway puts this tag on a job whose client may shorten the function's time limit, but not extend it. It is a tag,
-# because nodes of earlier versions would drop a new field when they rewrite the job's record.
+# The gateway puts this tag on a job whose client may shorten the function's time limit, but not extend it.
 CAPPED_TAG: Final = "time_limit_capped"
 # The options that apply only to calls, each with advice for jobs. ``idempotent`` is not among them, because every job
 # resumes on another worker if its own is lost.

@@ -17,7 +17,6 @@ from zmesh.errors import HandlerFailed
 from zmesh.functions.signatures import Signature
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.serialization.encoding import Mismatch, as_json
-from zmesh.serialization.wire import CLASS_MARK
 from zmesh.state.protocol.chunks import MAX_CHUNKS, checked_size
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
@@ -59,9 +58,7 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
     except Exception as error:  # noqa: BLE001  # a model's own serializer can raise anything
         return StoredResult(packed, _stored_error(*describe_error(error)))
     with suppress(HandlerFailed):
-        # If the result is tagged with class names, always store the JSON. An older zmesh that converted the MessagePack
-        # itself would include the extra fields of a subclass.
-        if CLASS_MARK not in packed and json == untyped_json(packed):
+        if json == untyped_json(packed):
             return StoredResult(packed, None)
     return StoredResult(packed, _stored_json(json, len(packed)))
 
@@ -70,7 +67,7 @@ def _stored_json(json: bytes, packed_bytes: int) -> bytes:
     """Choose how to store the JSON: as it is if small, else compressed, else in chunks, else as an error."""
     if len(json) <= min(MAX_INLINE_BYTES, MAX_UNCOMPRESSED_BYTES - packed_bytes):
         return PLAIN + json
-    # Earlier versions can read compressed JSON, unless the result itself has chunks.
+    # Compression serves to avoid chunks, so it is skipped if the result itself needs them.
     if len(json) <= MAX_JSON_BYTES and packed_bytes <= VALUE_BYTES:
         compressed = zlib.compress(json)
         if len(compressed) <= min(MAX_INLINE_BYTES, MAX_COMPRESSED_BYTES - packed_bytes):

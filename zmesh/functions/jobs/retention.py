@@ -298,7 +298,7 @@ def expired_jobs(entries: Sequence[KeyValue], age_cutoff_key: str, limit_bytes: 
     unsuccessful: list[EndedEntry] = []
     for entry in reversed(entries):
         job = _job_of(entry)
-        # Earlier versions do not store ``is_done``. They keep data mainly for jobs that have not succeeded.
+        # A stored entry may lack ``is_done``. Such entries have data mainly if the job has not succeeded.
         is_done = not job.has_data if job.is_done is None else job.is_done
         category = succeeded if is_done else unsuccessful
         category.append((entry, job))

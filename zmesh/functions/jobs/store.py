@@ -12,7 +12,7 @@ The store numbers its transactions with *revisions*, and each key remembers the 
 *obstacle* is the message in its status that says why it cannot continue.
 
 A worker *declines* a job that it cannot run. If the reason is that the code no longer matches the job's history, the
-job is also *blocked*. A job's *storage format* is a version number, which keeps workers that are too old away from it.
+job is also *blocked*. A job's *storage format* is the number of the format that a worker must know to run it.
 """
 
 from __future__ import annotations
@@ -57,9 +57,7 @@ from zmesh.functions.jobs.queries.known_workers import KnownWorkers
 from zmesh.functions.jobs.queries.status_watch import StatusWatch
 from zmesh.functions.jobs.records import (
     ENDED_JOB_BYTES,
-    FORMAT_5,
     JOB_CHILD,
-    JOB_FORMAT,
     MAX_SIZE_CLASS,
     JobKeys,
     JobRecord,
@@ -275,13 +273,10 @@ class JobStore(ABC):
             start_ms=start_ms,
             wakes_ms=start_ms,
             time_limit_s=options.time_limit_s,
-            # The format number keeps older workers, which would ignore the time limit, from claiming the job.
-            format=FORMAT_5 if options.time_limit_s else 0,
         )
-        # Large arguments are stored in chunks, which need a current worker. Size classes end at 1 MiB, which is
-        # ``2**MAX_SIZE_CLASS`` bytes, so ``extra_mib`` counts the rest.
+        # Size classes end at 1 MiB, which is ``2**MAX_SIZE_CLASS`` bytes, so ``extra_mib`` counts the rest.
         if needs_chunks(from_caller(record.caller, arguments)):
-            return replace(record, format=JOB_FORMAT, extra_mib=(len(arguments) - 1) >> MAX_SIZE_CLASS)
+            return replace(record, extra_mib=(len(arguments) - 1) >> MAX_SIZE_CLASS)
         return record
 
     def _put_arguments(self, record: JobRecord, arguments: bytes) -> Put:
@@ -536,9 +531,9 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        # Since storage format 5, workers copy a job's most recent steps to ``JOB_RECENT``. Reading those copies is
-        # cheaper than reading all steps. Older workers do not update the copies, and so leave them stale.
-        if record.worker_format >= FORMAT_5:
+        # Workers copy a job's most recent steps to ``JOB_RECENT``, which is cheaper to read than all steps. If the
+        # record has format 3 or 4, and so lacks ``worker_format``, the copies may be stale.
+        if record.worker_format:
             recent_copies, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if recent_copies:
                 return latest_steps(recent_copies)
@@ -787,8 +782,8 @@ def _has_ended(status: KeyValue) -> bool:
 
 def _may_clean_up(record: JobRecord) -> bool:
     """Whether a cancelled job may have cleanup steps, because its function has started and has not finished."""
-    # Workers before storage format 5 run no cleanup steps.
-    if record.worker_format < FORMAT_5:
+    # A job of format 3 or 4, which lacks ``worker_format``, has no cleanup steps.
+    if not record.worker_format:
         return False
     if record.worker:
         return True

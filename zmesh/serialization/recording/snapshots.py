@@ -57,7 +57,7 @@ _STRING_CLASSES: Final[dict[str, Any]] = {
     )
 }
 # This prefix marks the names of base classes in an instance's ``notes`` (see ``_instance_form``). They share that list
-# with field names, so that version 0.5.0 can still read the form.
+# with field names.
 _BASE_PREFIX: Final = "$zmesh_base "
 # A ``defaultdict`` is restored only with one of these factories.
 _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}

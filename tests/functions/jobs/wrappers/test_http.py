@@ -397,7 +397,7 @@ async def test_a_granted_credential_is_replayed_but_cannot_be_read_in_the_store(
     await until(job, zmesh.JobState.ASKING)
     data = await readable_bytes(node)
     assert KEY.encode() not in data
-    # This class makes an earlier worker decline a failure of which it could read nothing.
+    # A failure that is encrypted as a whole is stored with this class.
     assert (b"EncryptedFailure" in data) == ("X-Auth-Token" in response.get("headers", ()))
     await job.answer("yes")
     assert await job.result()

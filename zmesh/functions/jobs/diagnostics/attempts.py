@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.records import FORMAT_5, JobRecord, decode_or_none
+from zmesh.functions.jobs.records import JobRecord, decode_or_none
 from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
@@ -54,9 +54,9 @@ def put_log(data_prefix: str, number: int, records: Sequence[JobLogRecord]) -> P
 
 def has_unstored_attempt(record: JobRecord) -> bool:
     """Whether the next claim of this job must store its latest attempt."""
-    # Workers before storage format 5 do not set ``began_ms``.
-    has_legacy_worker = bool(record.worker) and record.worker_format < FORMAT_5
-    return bool(record.began_ms) or has_legacy_worker
+    # A claimed record of format 3 or 4 has neither ``began_ms`` nor ``worker_format``.
+    is_claimed_without_time = bool(record.worker) and not record.worker_format
+    return bool(record.began_ms) or is_claimed_without_time
 
 
 def latest_attempt(record: JobRecord) -> JobAttempt:
@@ -69,7 +69,7 @@ def latest_attempt(record: JobRecord) -> JobAttempt:
     attempt = replace(attempt, ended_ms=record.changed_ms)
     if record.state in (JobState.DONE, JobState.CANCELLED):
         return replace(attempt, outcome=record.state.value)
-    # Only a worker of an earlier version leaves these outcomes unstored.
+    # Only the formats 3 and 4 leave these outcomes unstored.
     outcome = "failed" if record.error_type else "moved"
     return replace(attempt, outcome=outcome, error_type=record.error_type, error_text=record.error_text)
 

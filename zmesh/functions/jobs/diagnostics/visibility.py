@@ -84,7 +84,7 @@ def with_headings(text: str, own_function: str) -> str:
 def without_hidden(text: str, may_call: Callable[[str], bool], hidden: Container[str]) -> str:
     """Cut the text where a function begins that the reader may not call.
 
-    Headings can be missing, because a text was truncated, or stored by an earlier version. So a traceback is withheld
+    Headings can be missing, because a text was truncated, or was stored without them. So a traceback is withheld
     entirely if it was truncated, or if one of its frames has the name of a ``hidden`` function.
 
     ``may_call`` judges the names in headings. It cannot judge frames, most of which belong to ordinary Python code. So

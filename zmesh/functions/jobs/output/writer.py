@@ -300,8 +300,6 @@ class OutputWriter:
                 while self._pending and size < BATCH_BYTES:
                     batch.append(msgspec.Raw(self._pending.popleft()))
                     size += len(batch[-1])
-                # Output needs storage format 6, so older workers must no longer run this job.
-                journal.require_format_6()
                 batch_end = self._last_position - len(self._pending)
                 journal.add(journal.prepare_value_write(batch_name(batch_end), _encode(batch)))
                 journal.data_bytes += BATCH_OVERHEAD_BYTES

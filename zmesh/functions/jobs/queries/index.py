@@ -121,8 +121,7 @@ class _JobTable:
             elif record.wakes_ms and tag == _QUEUED:
                 names = (_TIMED,)
                 self._update_due_times(record, is_added=is_added)
-            # A record is *hidden* from workers of earlier versions, so that they do not claim its job.
-            if record.is_hidden and not record.has_ended:
+            if record.format and not record.has_ended:
                 names += (_OF_FORMAT % record.format,)
             if record.owner:
                 names += (record.owner,)

@@ -69,7 +69,7 @@ class KnownWorkers:
         before = self.are_missing, self.stall_reason, self.newest_format
         # The minimum is the empty string unless every worker is stalled.
         self.stall_reason = min(map(stall_reason_of, live.values()), default="")
-        # A registration begins with the worker's storage format. That of an older worker is empty.
+        # A registration begins with the worker's storage format. In the formats 3 and 4, it is empty.
         self.newest_format = max((value[0] if value else 0 for value in live.values()), default=JOB_FORMAT)
         self.are_missing = not (self.names or self._catalog.has_new_worker(self._function, REGISTRATION_S))
         if before != (self.are_missing, self.stall_reason, self.newest_format) and self.on_change is not None:

@@ -17,7 +17,7 @@ No new operation starts before the replay has ended. docs/design/19-jobs.md give
 - ``attempt``: what the scopes of one attempt share.
 - ``journal``: writes entries and the status in batches, and enforces the limits of a history.
 - ``running``: the state, the concurrency slot and the claim of an attempt.
-- ``legacy``: the rules of the storage formats 3 to 5.
+- ``legacy``: the rules of the storage formats 3 to 6, and the keys of results.
 - ``history``: the stored entries, and what a replay expects from them.
 - ``timing``: tracks a job's tasks, and decides when they see an expired timer or a finished thread.
 - ``names``: the names of operations, idempotency keys and child jobs.

@@ -248,7 +248,7 @@ class Driver:
         return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_unreplayed_legacy_step(operation)
 
     def _has_unreplayed_legacy_step(self, operation: JobOperation) -> bool:
-        """Whether an older zmesh has stored a result for a step with this title, which still awaits replay."""
+        """Whether a step with this title has a result of format 3 or 4 that still awaits replay."""
         legacy = self._journal.legacy
         if not legacy.has_any or self._is_step_scope or self._history.is_unblocked:
             return False
@@ -395,7 +395,7 @@ class Driver:
             self._history.progress = max(self._history.progress, entry.began)
 
     def consume(self, entry: Entry) -> None:
-        """Mark an entry as replayed. An entry without a name was stored by an older zmesh (see ``legacy.py``)."""
+        """Mark an entry as replayed. An entry without a name has format 3 or 4 (see ``legacy.py``)."""
         if entry.name:
             self._history.consume(entry)
         else:

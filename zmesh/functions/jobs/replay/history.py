@@ -33,7 +33,7 @@ from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import Put
 from zmesh.state.strong.access_check import JOB_STEP, data_name
 
-# History entries such as errors use this key prefix, so that older workers do not mistake them for step results.
+# History entries such as errors use this key prefix, which sets them apart from step results.
 JOB_EVENT: Final = "event "
 # The titles and labels of operations are truncated to this length in the history.
 MAX_LABEL_CHARS: Final = 100
@@ -103,8 +103,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     name: str = ""
     # This counts the earlier tries of the operation, which failed or were abandoned.
     tries: int = 0
-    # Older versions of zmesh (storage format 4) identify the operation by this name. Results are still stored under
-    # this name, so that older workers can find them.
+    # A result is stored under this name, by which the formats 3 and 4 identify the operation (see ``legacy.py``).
     alias: str = ""
     # This identifies the step that started the operation. It is empty if the job itself started the operation.
     scope: str = ""
@@ -125,7 +124,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     occurrence: int = 0
     # This identifies the asyncio task that made the call, so that identical calls of different tasks are not mixed up.
     origin: CallOrigin = CallOrigin()
-    # These are checksums of the arguments (``Step.checksums``). zmesh 0.6 stores none for a step with an id.
+    # These are checksums of the arguments (``Step.checksums``). A step with an id may have none.
     checksums: tuple[int, ...] = ()
 
     @property

@@ -7,10 +7,6 @@ An attempt first calls ``load`` with the data of earlier attempts. A new history
 3. ``flush`` commits the queued groups together with the job's status. ``flush_soon`` does so in the background.
 
 All writes go through the attempt's ``Claim``, which rejects them once another worker owns the job.
-
-A job's record names the oldest *storage format* that can represent its history. The journal raises that number only
-when an entry needs it, so that workers with an older zmesh can run as many jobs as possible (see ``legacy.py``).
-``JOB_FORMAT`` is the latest format, 6.
 """
 
 from __future__ import annotations
@@ -24,15 +20,13 @@ import msgspec
 
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.diagnostics.timeline import Timeline
-from zmesh.functions.jobs.records import JOB_FORMAT
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS
 from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, EntryOutcome, decode_entry, encode_entry
-from zmesh.functions.jobs.replay.legacy import FORMAT_6_GUARD, LegacyResults, needs_format_5, needs_format_6
+from zmesh.functions.jobs.replay.legacy import LegacyResults, unwrap_defaults
 from zmesh.functions.jobs.replay.running.claim import Claim
 from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
-from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
@@ -90,9 +84,6 @@ class JobJournal:
         self.crashes_since_result = claim.record.crashes
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
-        # These are the encoded default values of the job's arguments (``JOB_DEFAULTS``), without ``FORMAT_6_GUARD``.
-        self._defaults = b""
-        self._is_format_6 = False
         self._timeline = Timeline(prefix)
         # This holds the history entries that may still be replayed. The outer key identifies the job or step that
         # recorded the entry, and the inner key is ``Entry.key``.
@@ -131,10 +122,6 @@ class JobJournal:
                 self.legacy.add(name, entry, stored.create_revision)
             else:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                # The job's record states which storage format the job needs. Set that field again, because an older
-                # zmesh version may have rewritten the record without it.
-                if needs_format_5(entry):
-                    self._claim.require_format_5()
 
             # Only the entries that ``Job.steps`` lists count as steps.
             if entry.is_listed:
@@ -142,14 +129,9 @@ class JobJournal:
                 self._timeline.add(stored.key, entry.step, len(stored.value))
                 self.steps += 1
 
-        # Undo the wrapping that ``prepare_defaults_write`` applies to the argument defaults.
-        self._defaults = others.pop(JOB_DEFAULTS, b"")
-        if self._defaults.startswith(FORMAT_6_GUARD):
-            self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
-            self._is_format_6 = True
-            self._claim.update(format=JOB_FORMAT)
-        if self._defaults:
-            others[JOB_DEFAULTS] = self._defaults
+        defaults = unwrap_defaults(others.pop(JOB_DEFAULTS, b""))
+        if defaults:
+            others[JOB_DEFAULTS] = defaults
         return others
 
     def decode_entries(self, data: Sequence[KeyValue]) -> list[Entry]:
@@ -196,11 +178,6 @@ class JobJournal:
         if entry.scope:
             self._entries.setdefault(entry.scope, {})[key] = entry
 
-        if needs_format_5(entry):
-            self._claim.require_format_5()
-        if needs_format_6(entry) or needs_chunks(write.value):
-            self.require_format_6()
-
         # An outcome shows that the job makes progress, so earlier crashes no longer count against it.
         if entry.outcome is EntryOutcome.RESULT:
             self.crashes_since_result = 0
@@ -229,28 +206,6 @@ class JobJournal:
         self.add(*writes)
         self._barrier = self._groups_written + len(self._groups)
         self.flush_soon(delay_s=0.0)
-
-    # -- the argument defaults, which also mark storage format 6 -------------------------------------------------------
-
-    def require_format_6(self) -> None:
-        """Keep older workers from running the job. Call this before storing data that needs storage format 6."""
-        if not self._is_format_6:
-            self._is_format_6 = True
-            self._claim.update(format=JOB_FORMAT)
-            self.add(self.prepare_defaults_write(self._defaults))
-
-    def prepare_defaults_write(self, defaults: bytes) -> Put:
-        """Return the write that stores the defaults of the job's arguments, and count its size.
-
-        In storage format 6, they get the prefix ``FORMAT_6_GUARD``. Workers that are too old to check the format find
-        those defaults invalid, and so decline the job.
-        """
-        self._defaults = defaults
-        value = FORMAT_6_GUARD + msgspec.msgpack.encode(defaults) if self._is_format_6 else defaults
-        write = Put(self.prefix + JOB_DEFAULTS, value)
-        self.keys[write.key] = None
-        self.data_bytes += len(value)
-        return write
 
     # -- writing -------------------------------------------------------------------------------------------------------
 

@@ -1,8 +1,9 @@
-"""The rules of the storage formats 3 to 5. Stored jobs still need them, and so do the older workers of a mesh.
+"""Reads histories of the storage formats 3 to 6, and names the keys under which results are stored in all formats.
 
 A job's history has a *storage format*. Formats 3 and 4 record only successful results, each under the call's *legacy
 name*. Format 5 adds failures and the order of outcomes, and format 6 also records which task made each call. A new
-result is stored under an *alias*, which is the legacy name whenever possible, so that older workers still find it.
+result is stored under an *alias*, which is the legacy name whenever possible. So one lookup serves all formats. The
+seeds of nested steps, their idempotency keys and the ids of questions derive from the alias, so it must never change.
 
 Both a call's *name* (``Entry.name``, empty before format 5) and its legacy name identify it across attempts. Its *key*
 in the store is its alias with a prefix. A *title* (``Entry.step.name``) is the readable name that all calls of a step
@@ -17,29 +18,21 @@ from typing import Final
 
 import msgspec
 
-from zmesh.functions.jobs.replay.history import NEVER, Entry, EntryOutcome, OperationKind, step_key
+from zmesh.functions.jobs.replay.history import NEVER, Entry, OperationKind, step_key
 from zmesh.functions.jobs.replay.names import CallIdentity
 from zmesh.state.strong.access_check import JOB_STEP
 
-# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such a worker can see the
-# job after an older caller retries it. The worker does not check the format number, but does decline a job whose stored
-# argument defaults are invalid. So these bytes are written in front of the real defaults, and declare a default for an
-# argument that does not exist.
-#
-# ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
-FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
+# In format 6, the stored defaults of a job's arguments may be the last item of this array, in place of its final None.
+_DEFAULTS_PREFIX: Final = msgspec.msgpack.encode(
     [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
 )[:-1]
 
 
-def needs_format_5(entry: Entry) -> bool:
-    """Whether the entry has an outcome that older formats cannot replay, such as a failure."""
-    return entry.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
-
-
-def needs_format_6(entry: Entry) -> bool:
-    """Whether the entry records a step's changes to its arguments, or a kind of operation that is new in format 6."""
-    return bool(entry.changes) or entry.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
+def unwrap_defaults(stored: bytes) -> bytes:
+    """Return the encoded defaults of a job's arguments, from either stored form. They are empty if the job has none."""
+    if stored.startswith(_DEFAULTS_PREFIX):
+        return msgspec.msgpack.decode(stored.removeprefix(_DEFAULTS_PREFIX), type=bytes)
+    return stored
 
 
 def is_running_sleep(entry: Entry, wall_ms: int) -> bool:
@@ -47,13 +40,8 @@ def is_running_sleep(entry: Entry, wall_ms: int) -> bool:
     return not entry.name and entry.step.kind == OperationKind.SLEEP and entry.step.ended_ms > wall_ms
 
 
-def has_legacy_key(identity: CallIdentity) -> bool:
-    """Whether a worker of the formats 3 and 4 would find the result of this call."""
-    return identity.legacy_name is not None and identity.legacy_name.text == identity.storage_name
-
-
 class LegacyResults:
-    """Holds the step results that an older zmesh stored (formats 3 and 4), until they are replayed.
+    """Holds the step results of the formats 3 and 4, until they are replayed.
 
     These formats record only successes. So a missing result does not prove that the job's code has changed: the step
     may simply have failed. The replay reports changed code only if the same function has an unused result, which

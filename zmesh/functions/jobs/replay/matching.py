@@ -91,7 +91,7 @@ class CallHistory:
         self, names: Names, entries: Sequence[Entry], history: ScopeHistory, legacy: LegacyScope, tasks: TaskTree
     ) -> None:
         self.names = names
-        # This is false for a history from an older version. Its namesakes are told apart only by their order.
+        # This is false for a history that began before format 6. Its namesakes are told apart only by their order.
         self.has_origins = legacy.has_origins
         self._history = history
         self._legacy = legacy
@@ -129,7 +129,7 @@ class CallHistory:
         namesakes = self._namesakes_of(digest)
         arguments = self.names.digest_of(call.encoded_arguments) if call.encoded_arguments else b""
         origin = namesakes.next_origin(task.path, arguments) if self.has_origins else CallOrigin()
-        # Workers of older versions look for the result under the legacy name (see ``legacy.py``).
+        # The result is stored under the legacy name (see ``legacy.py``).
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         no_name = Name(digest, text="", tries=0)
         identity = CallIdentity(call, no_name, origin, fallback_digest, legacy_name)
@@ -432,7 +432,7 @@ class Namesakes:
         """Compare a call with the recorded call ``name``. The first rule that applies decides."""
         recorded = self._recorded[name]
         has_same_arguments = recorded.origin.arguments == identity.origin.arguments
-        # An entry from zmesh 0.6 has no checksums to compare.
+        # A stored entry may have no checksums to compare.
         if not recorded.checksums:
             return Likeness.SAME if has_same_arguments else Likeness.CHANGED
 

@@ -56,7 +56,7 @@ class Call(Struct, frozen=True):
 
     # This encodes what identifies the operation, such as a step's function and arguments, or the step's id.
     identity: bytes
-    # Older workers, which store histories in the formats 3 and 4, identify the operation by these bytes instead.
+    # The formats 3 and 4 identify the operation by these bytes instead.
     legacy_identity: bytes | None = None
     # This lets a replay recognize the call even if a default value, or the name of a temporary file, has changed.
     fallback_identity: bytes | None = None
@@ -76,9 +76,9 @@ class CallIdentity(Struct, frozen=True):
     origin: CallOrigin = CallOrigin()
     # This holds the hash of ``call.fallback_identity``, if there is one. It is stored as ``Entry.spelling``.
     fallback_digest: bytes = b""
-    # This is the name that a worker of the formats 3 and 4 gives the call.
+    # The call has this name in the formats 3 and 4.
     legacy_name: Name | None = None
-    # The result is stored under this name. It is the legacy name if possible, so that such a worker finds the result.
+    # The result is stored under this name. It is the legacy name if possible (see ``legacy.py``).
     storage_name: str = ""
 
     @property

@@ -46,7 +46,6 @@ from zmesh.functions.steps import Step
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, is_json
 from zmesh.serialization.recording.contents import ContentsCheckpoint
-from zmesh.serialization.wire import is_snapshot
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import KIB, Delete
 from zmesh.state.strong.access_check import JOB_ANSWER
@@ -111,10 +110,6 @@ class StepOperation(Work):
             value = step.read(data)
         except (TypeError, MessageTooLarge) as error:
             raise Unstorable from error
-        # A snapshot is a self-describing encoding that older workers cannot read. Raising the storage format of the job
-        # keeps them from running it.
-        if is_snapshot(data):
-            attempt.claim.require_format_5()
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
             # An earlier attempt asked a question that this attempt is not asking. Remove the stale question from the
             # job's status.
@@ -287,9 +282,6 @@ class InputOperation(Work):
         self._id = question.id or self.identity.storage_name
         self._key = f"{attempt.journal.prefix}{JOB_ANSWER}{self._id}"
         deadline = self._resume_or_record_deadline(scope)
-        # Older workers support neither ids nor timeouts of questions, so keep them from running this job.
-        if question.id is not None or deadline is not None:
-            attempt.claim.require_format_5()
         # If ``context.input`` was called with an id, keep the answer in the store, so that a duplicate answer is
         # refused. Otherwise, delete the answer after use.
         if question.id is None:

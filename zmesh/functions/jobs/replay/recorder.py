@@ -44,7 +44,7 @@ from zmesh.functions.jobs.replay.history import (
     step_key,
 )
 from zmesh.functions.jobs.replay.journal import Write
-from zmesh.functions.jobs.replay.legacy import LegacyScope, has_legacy_key
+from zmesh.functions.jobs.replay.legacy import LegacyScope
 from zmesh.functions.jobs.replay.matching import CallHistory
 from zmesh.functions.jobs.replay.mutations.steps import StepChanges
 from zmesh.functions.jobs.replay.names import Call, CallIdentity, Names
@@ -135,7 +135,7 @@ class Recorder:
             self.history = ScopeHistory([*entries, rewind])
             self._journal.add(self._journal.prepare_write(rewind))
 
-        # ``calls`` finds the recorded outcome of each call, including those that an older zmesh has stored.
+        # ``calls`` finds the recorded outcome of each call, including those of the formats 3 and 4.
         legacy = LegacyScope(self.id, entries, self._journal.legacy, self._journal.prefix, self._journal.keys)
         self.calls = CallHistory(Names(self._naming_seed()), entries, self.history, legacy, tasks)
         if step is None:
@@ -150,7 +150,7 @@ class Recorder:
         if self._parent is None or self._step is None:
             return self._attempt.claim.record.uid
         identity = self._step.identity
-        # Count the tries as an older zmesh does, if it has a name for this step, so that both derive the same seed.
+        # Count the tries by the legacy name, if the step has one, so that the seed is the same in all formats.
         tries = (identity.legacy_name or identity.name).tries
         key = self._journal.prefix + step_key(self._parent.id, identity.storage_name)
         return f"{key} {tries}" if tries else key
@@ -165,21 +165,13 @@ class Recorder:
     # -- creating entries ----------------------------------------------------------------------------------------------
 
     def create_entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
-        """Create the entry for an operation's outcome, and raise the job's storage format if the entry needs that."""
+        """Create the entry for an operation's outcome."""
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
         ended_ms = operation.ended_ms or runtime.wall_ms()
         step = JobStep(title, str(operation.kind), runtime.node_id, operation.began_ms, ended_ms, operation.preview)
         label = encodable(operation.label[:MAX_LABEL_CHARS])
         identity = operation.identity
-
-        # Raising the job's storage format keeps away older workers, which would replay it wrongly. Format 5 is needed
-        # if operations overlap, or if the result is stored under a key at which an older worker would not look.
-        if not operation.is_alone or (operation.kind in LISTED and not has_legacy_key(identity)):
-            self._attempt.claim.require_format_5()
-        # Format 6 is needed if the call is *shared*: another task of this scope makes an identical one.
-        if self.calls.is_shared(identity):
-            self._journal.require_format_6()
 
         return Entry(
             step,

@@ -258,7 +258,7 @@ class Scope:
                 await self._block_for_misdelivery(operation, misdelivered)
                 raise asyncio.CancelledError
 
-        # Older versions store a sleep's result as soon as it begins. Such a sleep must continue until its end.
+        # The formats 3 and 4 store a sleep's result as soon as it begins. Such a sleep must continue until its end.
         if entry is not None and is_running_sleep(entry, self.attempt.runtime.wall_ms()):
             operation.opened = entry
             return None
@@ -483,7 +483,7 @@ class Scope:
         request.title = request.label = repr(name)
         request.call = Call(b"key " + name.encode(errors="replace"))
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
-        # Histories of older versions lack origins (``has_origins``), and always rely on that order.
+        # Histories that began before format 6 lack origins (``has_origins``), and always rely on that order.
         request.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
         with self._lock:
             request.identity = self._calls.identify_key(request.call, self._current_task(), is_alone=request.is_alone)

@@ -301,7 +301,7 @@ class RecordedResponse(NamedTuple):
 
     status: int
     headers: Headers
-    # This is None if the whole response is encrypted. A worker before 0.7 then declines the job, and does not guess.
+    # This is None if the whole response is encrypted.
     compressed_body: bytes | None
 
     def __repr__(self) -> str:
@@ -351,7 +351,7 @@ class FailedResponse(LargeError):
 
 
 class EncryptedFailure(FailedResponse):
-    """A failed response that is encrypted as a whole. A worker before 0.7 lacks this class, and declines the job."""
+    """A failed response that is encrypted as a whole. Histories store the name of this class."""
 
 
 def _reports_error(stream: bytearray) -> bool:

@@ -411,7 +411,7 @@ class ArgumentWatch:
             raise Unrestorable(recorded.problem)
         known = self._objects_by_path()
         reader = EditReader(known)
-        # For a large object, version 0.7 recorded only that it had changed, even if the job's own code had changed it.
+        # A stored patch may say only that a large object has changed, even if the job's own code changed it.
         # Skip such a patch if that code has brought the object to the same size again.
         repeated = {_path_and_new_size(patch) for patch in patches_by_job if patch.problem != UNTRACKED}
         for patch in recorded.patches:
@@ -490,8 +490,7 @@ class ArgumentWatch:
 class KnownObjects(dict[ObjectPath, Baseline]):
     """The objects in a step's arguments, by path.
 
-    Version 0.6 tracked arguments of any size, so a history can name an object beyond today's limits. Such an object is
-    looked up when it is needed.
+    A stored history can name an object that is too large to be tracked. Such an object is looked up when it is needed.
     """
 
     def __missing__(self, path: ObjectPath) -> Baseline:

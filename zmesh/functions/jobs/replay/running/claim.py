@@ -11,10 +11,8 @@ from msgspec.structs import replace
 
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.functions.jobs.records import (
-    FORMAT_5,
     MAX_OBSTACLE_CHARS,
     JobRecord,
-    encode_open_record,
     is_same_claim,
     item_at,
     read_record,
@@ -38,10 +36,10 @@ class Claim:
     Each unfinished job has a key in the Raft store, called its *open key*. Every write checks that this key is
     unchanged. Another worker changes the key when it claims the job, so this worker's writes fail from then on.
 
-    Cancelling the job or upgrading its storage format also changes the key, but does not end the claim. In these two
-    cases, the claim continues with the key's new revision. So a transaction that fails the check reads the key. For
-    example, a write expects revision 7, but finds 9. If the record there still names this claim and says "cancelled",
-    the job's cleanup code writes with revision 9. If it names another claim, the attempt stops.
+    Cancelling the job also changes the key, but does not end the claim, which continues with the key's new revision. So
+    a transaction that fails the check reads the key. For example, a write expects revision 7, but finds 9. If the
+    record there still names this claim and says "cancelled", the job's cleanup code writes with revision 9. If it names
+    another claim, the attempt stops.
 
     A second key, the *status key*, has the job's record as users see it. The record's ``obstacle`` tells them why the
     job makes no progress.
@@ -137,15 +135,12 @@ class Claim:
 
             status = self._status()
             changes_status = not self.is_cancelled and status != self._stored_record
-            changes_format = changes_status and status.format != self._stored_record.format
             conditions = [unchanged(self._open_key, self.revision)]
             operations = list(writes)
             if changes_status:
                 changed = replace(status, changed_ms=self._store.runtime.wall_ms())
                 conditions.append(unchanged(self._status_key, self._stored_revision))
                 operations.append(Put(self._status_key, write_record(changed)))
-                if changes_format:
-                    operations.append(Put(self._open_key, encode_open_record(changed)))
             reads_on_conflict = Get(self._open_key), Get(self._status_key)
             txn = Txn(compares=tuple(conditions), then=tuple(operations), else_=reads_on_conflict)
 
@@ -154,8 +149,6 @@ class Claim:
                 if changes_status:
                     self._stored_record = status
                     self._stored_revision = done.revision
-                if changes_format:
-                    self.revision = max(self.revision, done.revision)
                 return True
 
             # One of the two keys has changed.
@@ -183,14 +176,6 @@ class Claim:
             return (await self._store.strong.transact(txn, STORE_TIMEOUT_S)).succeeded
         return False
 
-    def require_format_5(self) -> None:
-        """Mark the job as needing storage format 5 or later, so that workers with an older zmesh do not run it.
-
-        The next write stores the change.
-        """
-        if self.record.format < FORMAT_5:
-            self.update(format=FORMAT_5)
-
     async def stop_on_error(self, request: Awaitable[T]) -> T:
         """Await a store request. If it fails, stop the attempt, so that the job's code never sees the error."""
         try:
@@ -213,7 +198,7 @@ class Claim:
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
         """Release the job to another worker. A cancelled job is released too, so that its cleanup code can run."""
         cleanup = replace(record, state=JobState.CANCELLED)
-        await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, encode_open_record(cleanup)))
+        await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, write_record(cleanup)))
 
     def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
