@@ -132,7 +132,12 @@ def test_a_released_client_fails_at_todays_node(release, home):
 
 
 def test_doctor_names_a_released_node_that_was_started_beside_todays(release, home):
-    with node_of(ROOT, home, "--name", "desk"), node_of(release, home, "--name", "desk/late"):
+    with (
+        node_of(ROOT, home, "--name", "desk"),
+        start_node(home, "--name", "desk/late", more={"PYTHONPATH": str(release)}),
+    ):
+        # The released node prints its banner only after it has waited in vain for the other one.
+        soon(lambda: len(Keystore(home, "default").running()) == 2, "the released node does not start")
         doctor = run("zmesh", "doctor", home=home)
         assert doctor.returncode == 1
         assert f"(process {pid_of(home, 'desk/late')}) {OLD}" in doctor.stdout.decode()

@@ -521,7 +521,8 @@ class NodeStore:
         """List the running nodes whose protocol version is not that of this process.
 
         Every version deletes a node's announcement when it locks the name, so the announcement of a locked name is
-        always that of the lock's holder.
+        always that of the lock's holder. A node that is still starting has none, and is not listed. Nor is a borrowed
+        name, but its borrower is.
         """
         # Each starting node calls this method, so it waits for the guard only if some announcement has another version.
         for name in self.names_with(ANNOUNCEMENT):

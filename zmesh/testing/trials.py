@@ -671,8 +671,8 @@ def revision_of_subject(subject: str) -> str:
 def revision_of(source: str | Path | None) -> str:
     """Describe the version of the code in the file ``source``.
 
-    The result is like ``commit 4f3f266a8c50 of REPOSITORY, zmesh 0.1.0`` if git tracks the file, and like ``zmesh
-    0.1.0`` otherwise.
+    The result is like ``commit 4f3f266a8c50 of REPOSITORY, zmesh VERSION`` if git tracks the file, and like
+    ``zmesh VERSION`` otherwise.
 
     A + after the commit means that files of the repository have changed since.
     """
