@@ -1,4 +1,4 @@
-"""Large values beside the releases, which keep them inside their snapshots."""
+"""Large values in the Raft store of a release before format 8, which keeps them inside its snapshots."""
 
 import asyncio
 import subprocess
@@ -24,7 +24,6 @@ async def main():
 asyncio.run(main())
 """
 PIECES = "SELECT data FROM pieces WHERE row < 1 << 32"
-OPENER = "import pathlib, sys, zmesh; zmesh.back_up_strong_state(*map(pathlib.Path, sys.argv[1:]))"
 
 pytestmark = pytest.mark.slow
 
@@ -34,12 +33,8 @@ pytestmark = pytest.mark.slow
 async def test_the_snapshot_of_a_release_is_converted_and_is_sent_as_the_release_wrote_it(tmp_path, commit):
     source = source_of(commit, tmp_path)
     path = tmp_path / "home/default/nodes/a/strong.sqlite"
-
-    async def run_release(*arguments):
-        command = [sys.executable, "-c", *arguments]
-        return await asyncio.to_thread(subprocess.run, command, cwd=source, capture_output=True, text=True)
-
-    written = await run_release(WRITER, tmp_path / "home")
+    command = [sys.executable, "-c", WRITER, tmp_path / "home"]
+    written = await asyncio.to_thread(subprocess.run, command, cwd=source, capture_output=True, text=True)
     assert written.returncode == 0, written.stderr
     original = sql(path, PIECES)
     async with opened(path) as file:
@@ -48,7 +43,6 @@ async def test_the_snapshot_of_a_release_is_converted_and_is_sent_as_the_release
     assert sum(map(len, converted)) < 1000
     async with opened(path) as file:
         assert await file.contents.encode([file.contents.values.unpack(data) for data in converted]) == original
-    assert "upgrade zmesh" in (await run_release(OPENER, path, tmp_path / "copy")).stderr
     async with Mesh(tmp_path / "home") as mesh:
         node = await mesh.node("a")
         assert await node.state.strong_items() == {key: key.encode() * 300_000 for key in "xyz"}

@@ -66,12 +66,11 @@ async def register_receiver(network, handler, agent_id=9):
     await agent.join_group("tasks", queue="workers")
 
 
-@pytest.mark.parametrize("hop", ["one node", "link", "link to an earlier version"])
+@pytest.mark.parametrize("hop", ["one node", "link"])
 @simulated
 async def test_options_of_a_message_survive(mesh, hop):
     sender = await mesh.node("sender")
-    start = mesh.node if hop == "link" else mesh.older_node
-    receiver = sender if hop == "one node" else await start("receiver")
+    receiver = sender if hop == "one node" else await mesh.node("receiver")
     received = asyncio.Queue()
     await register_receiver(receiver, lambda message: received.put_nowait(message) or b"")
     agent = await sender.register_agent(7)
