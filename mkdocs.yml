@@ -196,7 +196,6 @@ nav:
       - reference/incidents.md
       - reference/metrics.md
       - reference/benchmarks.md
-      - upgrading-older-versions.md
       - Python API:
           - Overview: reference/api/README.md
           - reference/api/network.md

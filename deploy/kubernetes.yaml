@@ -12,6 +12,8 @@
 #   kubectl exec zmesh-founder-0 -- zmesh invite --ephemeral --machines 1000000 --valid 365d \
 #     --address tcp://zmesh-founder-0.zmesh:7650 |
 #     kubectl create secret generic zmesh-join-ephemeral --from-file=string=/dev/stdin
+#
+# All pods must run one version of zmesh. To upgrade it, scale them all to zero first, as docs/upgrading.md shows.
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,6 +34,7 @@ metadata:
   name: zmesh-founder
 spec:
   serviceName: zmesh
+  replicas: 1 # stated, so that applying this file starts the founder again after an upgrade
   # Kubernetes would update both sets of voters at once. When zmesh-node has rolled out, delete the founder's pod.
   updateStrategy: {type: OnDelete}
   selector:

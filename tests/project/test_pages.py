@@ -107,8 +107,9 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 
 OPTIONS_OF_OTHERS = {
     *("--filename", "--from-file", "--for", "--output", "--ignore-daemonsets", "--delete-emptydir-data"),  # of kubectl
+    "--selector",  # of kubectl
     *("--upgrade", "--prefer-binary", "--requirement"),  # of pip
-    *("--build", "--no-deps", "--project-name"),  # of Docker Compose
+    *("--build", "--no-deps", "--project-name", "--rm"),  # of Docker Compose
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
         "--install",

@@ -13,6 +13,8 @@ from zmesh.transport import connections  # imported now, or it would keep the pa
 
 DAY_S = 86_400
 
+pytest.register_assert_rewrite("tests.released.fleet")
+
 
 def pytest_make_parametrize_id(val, argname):
     """Name the cases of a released commit by its version."""

@@ -21,12 +21,16 @@ def test_each_version_is_higher_than_all_released_before_it():
 
 
 def test_every_recorded_release_has_a_version():
-    assert {path.parent for path in Path(__file__).parent.glob("*/surface.json")} == set(RELEASES)
+    assert {path.parent for path in Path(__file__).parent.glob("*/homes.tar.gz")} == set(RELEASES)
 
 
-@pytest.mark.parametrize("pages", [["CHANGELOG.md"], ["docs/upgrading.md", "docs/upgrading-older-versions.md"]])
-def test_each_version_after_the_first_has_one_section(pages):
-    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
-    sections = re.findall(r"^## (?:Upgrading to )?(\d+\.\d+)", text, re.MULTILINE)
+def test_each_version_after_the_first_has_one_section():
+    text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    sections = re.findall(r"^## (\d+\.\d+)", text, re.MULTILINE)
     expected = [version.rpartition(".")[0] for version in reversed(ALL_VERSIONS[1:])]
     assert sections[: len(expected)] == expected
+
+
+def test_the_steps_for_programs_lead_from_the_last_release_to_this_one():
+    last, current = (version.rpartition(".")[0] for version in ALL_VERSIONS[-2:])
+    assert f"lead from {last} to {current}." in (ROOT / "docs/upgrading.md").read_text(encoding="utf-8")
