@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from tests.subjects.faults import faults_with_disks
 from zmesh.messaging.protocol.durable.effects import (
+    ENDED,
     AckStored,
     DeleteMessages,
     DeliverSpan,
@@ -429,9 +430,11 @@ class ReceiverProcess(Process):
                 self._kept.pop((sequence, number), None)
         left = []
         for span in spans:
-            there = [number for number in range(span.first, span.last + 1) if (span.sequence, number) in self._kept]
-            if there:  # those that have ended were its first ones, but for what has expired
-                left += parts_by_attempts(span._replace(first=there[0]), attempts.get(span.sequence, {}))
+            # After a full disk, deletions are committed in any order. Like the inbox, skip each message that has ended.
+            numbers = range(span.first, span.last + 1)
+            ended = {number: ENDED for number in numbers if (span.sequence, number) not in self._kept}
+            parts = parts_by_attempts(span, attempts.get(span.sequence, {}) | ended)
+            left += [part for part in parts if part.attempts != ENDED]
         return lasts, left
 
     def _apply(self, effects: Iterable[ReceiverEffect]) -> None:

@@ -32,7 +32,8 @@ def failure_of(seed: int, sender: type[SenderProcess], receiver: type[ReceiverPr
     return run_trial(draw_scenario(settings, seed), subject).failure
 
 
-@pytest.mark.parametrize("seed", range(4))  # `make soak` runs more
+# In seed 130, a crash follows deletions that a full disk has reordered. `make soak` runs more seeds.
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 130])
 def test_everything_accepted_is_handled_or_given_up(seed: int) -> None:
     assert_holds(DurableSubject, seed)
 
