@@ -507,7 +507,7 @@ class _IncomingUnix(IncomingConnection):
         # Ask for one extra byte, so that an oversized packet is not silently cut to the valid length.
         hello = self._receive_packet(hello_bytes(MAGIC) + 1)
         if not hello.startswith(MAGIC):
-            # The peer speaks a later version of the protocol, or has only probed the socket.
+            # The peer speaks another protocol, or has only probed the socket.
             self.end()
             return
         try:

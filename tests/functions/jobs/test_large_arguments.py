@@ -212,7 +212,7 @@ def test_a_change_that_may_reach_beyond_the_limits_is_not_restored_in_part(case)
 
 
 def written_by_0_6(path, kind, sizes, edit, is_shared=False):
-    """Version 0.6 had no limits, so its histories have changes to any object."""
+    """A stored history may have changes to an object of any size."""
     patch = [path, kind, sizes, False, msgspec.msgpack.encode(edit), ""]
     return msgspec.msgpack.encode([bytes(16), [patch], is_shared, ""])
 

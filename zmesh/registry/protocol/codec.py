@@ -1,8 +1,8 @@
 """Encoding of the control plane's messages: records, membership and handshakes.
 
 The messages, with their fields and limits, are defined in ``messages.py``, ``handshake.py`` and
-``zmesh/base/records.py``. This module has the limits on sizes, and the checks that involve several
-fields. The specifications have golden vectors: docs/spec/02 and 06.
+``zmesh/base/records.py``. This module has the limits on sizes, and the checks that involve several fields.
+The specifications have golden vectors: docs/spec/02 and 06.
 
 A *record* here is a node's description of itself and its agents. An *introduction* is the request of a handshake, and
 has a size limit of its own.
