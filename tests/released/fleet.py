@@ -293,7 +293,7 @@ class Fleet:
         if not await self.lock_holders():
             await self.take_lock("founder")
         assert self.fencing_tokens == sorted(set(self.fencing_tokens))
-        # A machine that returns may wait a minute for its vote.
+        # Machines that share a computer may wait a minute for their votes.
         await self.founder.wait_for(sorted(PERMANENT).__eq__, "voters", patience_s=60 + PATIENCE_S)
         for machine in self.running():
             assert await machine.call("dead_letters") == []
