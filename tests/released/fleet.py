@@ -267,6 +267,7 @@ class Fleet:
 
     async def check_that_both_sides_report_the_refusal(self, upgraded: str) -> None:
         await self.machines[upgraded].wait_for_report("problems", "wrong_version", f"zmesh {short_version(LATEST)}")
+        assert "could create a second store" in await self.machines[upgraded].call("recover_store")
         for machine in self.running(OLD):
             await machine.wait_for_report("incidents", "refused_introduction", "protocol version")
 

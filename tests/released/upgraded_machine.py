@@ -104,6 +104,14 @@ class Machine:
     async def problems(self) -> list[tuple[str, str]]:
         return [(each.kind, each.reason) for each in self._network.problems()]
 
+    async def recover_store(self) -> str:
+        """Return why the recovery is refused."""
+        try:
+            await self._network.recover_store()
+        except zmesh.UsageError as error:
+            return str(error)
+        return ""
+
     async def dead_letters(self) -> list[str]:
         return [each.error for each in await self._network.dead_letters()]
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.public import exported_from
 from zmesh.base.records import NodeRecord, StrongPart
 from zmesh.errors import MinorityPartition, NetworkError, PeerLost, RequestTimeout, UsageError
@@ -71,13 +72,20 @@ class RecoveryService:
     """
 
     def __init__(
-        self, plane: DataPlane, registry: Registry, rpc: NodeRpc, auditor: Auditor, state_host: Callable[[], StateHost]
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        rpc: NodeRpc,
+        auditor: Auditor,
+        state_host: Callable[[], StateHost],
+        problems: Callable[[], list[Incident]],
     ) -> None:
         self._runtime = plane.runtime
         self._registry = registry
         self._rpc = rpc
         self._auditor = auditor
         self._state_host = state_host
+        self._problems = problems
         plane.dispatcher.register_control(AskReplicas, self._handle_request)
 
     # -- the calling node ----------------------------------------------------------------------------------------------
@@ -96,6 +104,7 @@ class RecoveryService:
             ) from None
 
     async def _recover(self, *, dry_run: bool) -> StoreRecovery:
+        self._check_one_version()
         host, source, survivors = await self._choose_source()
         if not dry_run:
             # A request that names a source makes the host perform the recovery.
@@ -172,6 +181,12 @@ class RecoveryService:
             if record.strong is StrongPart.MEMBER and may_hold_store(record, access)
         ]
 
+    def _check_one_version(self) -> None:
+        """Raise ``UsageError`` while a machine runs another version, because the store may still work there."""
+        for problem in self._problems():
+            if problem.kind == IncidentKind.WRONG_VERSION:
+                raise UsageError(f"a recovery could create a second store, because {problem.reason}")
+
     async def _is_store_usable(self) -> bool:
         with suppress(MinorityPartition):
             await self._state_host().strong.client.read((), READ_TIMEOUT_S)
@@ -215,6 +230,7 @@ class RecoveryService:
 
     async def _serve(self, caller: str, source: ReplicaState | None) -> list[ReplicaState]:
         """Describe the replicas of this node, or recover from ``source``."""
+        self._check_one_version()
         lifecycles = self._state_host().lifecycles
         if source is not None:
             await self._recover_from(caller, source, lifecycles)
