@@ -151,7 +151,8 @@ def test_commands_name_a_released_machine_that_refuses_them(release, home, tmp_p
         invitation = run_with(release, home, command("zmesh", "invite")).stdout.strip()
         with node_of(ROOT, laptop, "--name", "laptop", "--join", invitation) as node:
             assert mismatch in node.event("incident", kind="wrong_version")["reason"]
-            assert run("zmesh", "doctor", home=laptop).stdout.count(mismatch.encode()) == 1
+            findings = run("zmesh", "doctor", home=laptop).stdout.decode().splitlines()
+            assert [index for index, line in enumerate(findings) if mismatch in line] == [0]
 
         # Without a node on their machine, commands join as clients. Only the refusal can end this timeout in time.
         members = run("zmesh", "members", "--timeout", str(10 * PATIENCE_S), home=laptop)

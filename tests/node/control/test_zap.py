@@ -12,7 +12,7 @@ import zmq
 from msgspec.structs import replace
 
 from tests.node.control.mesh import Mesh
-from zmesh.base.incidents import UNKNOWN, IncidentLog
+from zmesh.base.incidents import UNKNOWN, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, Contact
 from zmesh.node.control.admission import (
@@ -256,6 +256,19 @@ def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_reques
     gate.reconcile(STRANGER_GRACE_S)
     assert [(incident.kind, incident.source) for incident in gate.incidents] == [("refused_key", ELSEWHERE)]
     assert gate.zap.strangers == {}
+
+
+def test_keys_are_not_reported_before_a_machine_of_another_version_is_upgraded(gate):
+    outdated = gate.certified("b")
+    gate.log.begin(IncidentKind.WRONG_VERSION, source="b", reason="it runs another version")
+    gate.ask(outdated[0].curve_public)
+    gate.ask(key_number(1), address=ELSEWHERE)
+    gate.reconcile(10 * STRANGER_GRACE_S)
+    gate.allowed.admit(*outdated)
+    gate.log.end(IncidentKind.WRONG_VERSION, source="b")
+    gate.reconcile(10 * STRANGER_GRACE_S)
+    reported = [(incident.kind, incident.source) for incident in gate.incidents]
+    assert reported == [("wrong_version", "b"), ("refused_key", ELSEWHERE)]
 
 
 def test_a_node_with_longer_timeouts_waits_longer_before_it_reports_a_key(tmp_path):

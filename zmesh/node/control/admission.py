@@ -384,10 +384,12 @@ class ZapHandler:
         """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
 
         Both wait because a node that has just joined or restarted knows no other nodes, and these may connect to it
-        before it has heard of them.
+        before it has heard of them. A node of another version stays unknown, so the reports also wait for its upgrade.
         """
         now = self._clock()
         self._answer_held([held for held in self._held if held.until <= now])
+        if self._incidents.sources(IncidentKind.WRONG_VERSION):
+            return
         long_ago = now - self._grace_s
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
