@@ -7,7 +7,7 @@
  *
  * The workload "send" sends to the Python agent 7, "request" makes requests of that agent, and "forward" sends to an
  * agent in a second thread, which acknowledges every message. One reply confirms BATCH sends, and one acknowledgement
- * covers up to BATCH messages. With a BATCH of 1, the client uses only the requests of zmesh 0.7.
+ * covers up to BATCH messages. With a BATCH of 1, the client sends no batches.
  */
 #include <pthread.h>
 #include <stdio.h>
