@@ -74,6 +74,19 @@ def test_dialler_reports_a_seed_of_another_version_once_and_joins_after_the_upgr
         assert laptop.plane.problems() == desk.plane.problems() == []
 
 
+def test_problem_ends_when_the_upgraded_machine_joins_through_another_node(mesh):
+    laptop_identity = mesh.identity("laptop")
+    with Node(mesh.identity("desk")) as desk, Node(mesh.identity("shelf")) as shelf:
+        shelf.dial(desk)
+        wait_until_all_see_all(desk, shelf)
+        answer_to(replace(hello_of(laptop_identity, desk), version=(2,)), laptop_identity, desk)
+        assert [each.kind for each in desk.plane.problems()] == ["wrong_version"]
+        with Node(laptop_identity) as laptop:
+            laptop.dial(shelf)
+            wait_until_all_see_all(desk, shelf, laptop)
+            assert desk.plane.problems() == []
+
+
 class Desk:
     """The mismatches of one node, on a clock that the test sets."""
 

@@ -102,6 +102,9 @@ class MembershipListener(Protocol):
     def start_handshake(self, contact: Contact) -> None:
         """Connect to a node at all its addresses."""
 
+    def member_found(self, contact: Contact) -> None:
+        """Handle a new or changed member."""
+
     def member_lost(self, contact: Contact, *, has_ended: bool) -> None:
         """Handle a member that has died or left. ``has_ended`` is true if its process is known to have ended."""
 
@@ -423,6 +426,7 @@ class MembershipDriver:
         is_gone = change.kind in ENDS
         if not is_gone:
             self._admit_and_route(change.kind, change.alive)
+            self._listener.member_found(change.alive.contact)
         self._notices.handle_event(change.kind, change.alive, change.reason, has_ended=change.has_ended)
         if is_gone:
             self._member_gone(change)

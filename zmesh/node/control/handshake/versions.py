@@ -46,7 +46,7 @@ class VersionMismatches:
         return self._begin(address, describe_mismatch(f"the machine at {address}", version, own))
 
     def resolve(self, contact: Contact, dialled: Iterable[str] = ()) -> None:
-        """End the problem of a node's machine, because a handshake has shown that the versions are equal now."""
+        """End the problem of a node's machine, because a handshake or its membership shows that it is upgraded."""
         if not self._confirmed_at:
             return
         for address in (*_shown_addresses(contact), *dialled):
