@@ -98,7 +98,8 @@ def _encoding_of(payload: bytes, payload_format: str | None) -> Encoding:
 
     JSON must be marked as such. Otherwise, a subscriber of ``int`` would read the text 7 as MessagePack, and get 55.
     """
-    if payload_format == "bytes":
+    # Binary data can pass for UTF-16 or UTF-32, as the 32-bit integer 50 does for the text "2".
+    if payload_format == "bytes" or (payload_format is None and b"\0" in payload):
         return Encoding.BYTES
     try:
         msgspec.json.decode(decode_text(payload), type=msgspec.Raw)

@@ -95,6 +95,16 @@ def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
     assert (heard[0]["payload"], heard[0]["key"], heard[0]["priority"]) == ("7", "k", "low")
 
 
+def test_binary_data_that_could_be_read_as_utf_16_or_utf_32_is_published_as_bytes(home):
+    payloads = [(50).to_bytes(size, order) for size in (2, 4) for order in ("little", "big")]
+    with Program(command("zmesh", "listen", "--group", "binary", "--json", "--count", "4"), home=home) as listener:
+        listener.event("listening")
+        for payload in payloads:
+            output_of(home, "publish", "binary", "-", stdin=payload)
+        listener.wait()
+    assert [each["format"] for each in listener.events[1:]] == ["bytes"] * 4
+
+
 def test_a_lossless_listener_is_an_ordinary_subscriber_and_a_replay_keeps_its_pace(home):
     recording = json.dumps([{"group": "paced", "payload": "", "time_ms": at} for at in (0, 30_000)])
     with Program(command("zmesh", "listen", "--group", "paced", "--json"), home=home) as listener:
