@@ -80,7 +80,7 @@ def test_a_node_refuses_to_start_beside_a_released_one_until_that_has_ended(rele
             assert refused.returncode == 2
             assert refused.stderr.decode() == (
                 f"zmesh-node: {process} {OLD}, but this node runs 0.12, and a mesh runs one version. "
-                f"To upgrade {process}, stop zmesh there, install 0.12, and start it again\n"
+                f"To upgrade {process}: stop zmesh, install 0.12, and start it again\n"
             )
         assert contents(home) == before
     # The node was killed, so its announcement is still there.

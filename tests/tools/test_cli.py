@@ -121,7 +121,7 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("invite --address tcp://*:7650", b"but not connected to"),
         ("members --timeout -1", b"must be a positive number of seconds"),
         ("memebrs", b"unknown command 'memebrs'; did you mean 'members'?"),
-        ("--mesh lab memebrs", b"invalid choice: 'memebrs'"),
+        ("--mesh lab --json memebrs", b"unknown command 'memebrs'; did you mean 'members'?"),
         ("nodes", b"use 'zmesh members' instead"),
         ("say hello", b"only available at the prompt of 'zmesh-node'"),
         ("--verison", b"unknown argument '--verison'; did you mean '--version'?"),

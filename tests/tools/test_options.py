@@ -327,8 +327,8 @@ def test_an_empty_file_sets_nothing(tmp_path: Path) -> None:
         ("name = desk", 'line 1: not valid TOML: invalid value; a string must be quoted, as in "desk"'),
         ("```toml\n", "line 1: not valid TOML: invalid statement; remove the lines with ```"),
         pytest.param("name = " + "[" * 5000, "zmesh.toml: not valid TOML: its values are nested too deeply", id="deep"),
-        (b'name = "\xff"', "zmesh.toml: invalid UTF-8 at byte 8: save the file as UTF-8"),
-        ('name = "desk"'.encode("utf-16")[:-1], "zmesh.toml: invalid UTF-16-LE at byte 26: save the file as UTF-8"),
+        (b'\r\nname = "\xff"', "zmesh.toml: invalid UTF-8 in line 2: save the file as UTF-8"),
+        ('name = "desk"'.encode("utf-16")[:-1], "zmesh.toml: invalid UTF-16-LE in line 1: save the file as UTF-8"),
     ],
 )
 def test_a_mistake_is_one_sentence(content: str | bytes, text: str, tmp_path: Path) -> None:

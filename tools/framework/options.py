@@ -246,8 +246,8 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse the arguments. Unlike argparse, reject an unknown argument, and suggest a correction."""
         words = self._with_default_command(sys.argv[1:] if args is None else list(args))
-        if self._commands is not None and words:
-            self._check_first_word(words[0], list(self._commands.choices or ()))
+        if self._commands is not None:
+            self._check_command(words, list(self._commands.choices or ()))
         arguments, unknown = super().parse_known_args(words, namespace)
         # argparse stops filling a positional list at the first option, and treats the words after that as unknown.
         list_action = self._positional_list()
@@ -269,12 +269,18 @@ class Parser(argparse.ArgumentParser):
         asks_for_help = bool(words) and words[0] in ("-h", "--help")
         return words if names_command or asks_for_help else [default_command, *words]
 
-    def _check_first_word(self, word: str, commands: list[str]) -> None:
-        """Raise ``ConfigurationError``, with a hint, unless the word is one of the commands or a known option."""
-        if word.startswith("-"):
+    def _check_command(self, words: list[str], commands: list[str]) -> None:
+        """Raise ``ConfigurationError``, with a hint, if the command or an option before it is unknown."""
+        with_value = [name for action in self.declared if action.nargs != 0 for name in action.option_strings]
+        remaining = iter(words)
+        for word in remaining:
+            if word in commands or word in ("-h", "--help", "--version"):
+                return
+            if not word.startswith("-"):
+                self.error(f"unknown command {word!r}{self._command_hint(word, commands)}")
             self._refuse_unknown_option(word)
-        elif word not in commands:
-            self.error(f"unknown command {word!r}{self._command_hint(word, commands)}")
+            if word in with_value:
+                next(remaining, None)
 
     def _command_hint(self, word: str, commands: list[str]) -> str:
         if word in _FOREIGN_COMMANDS and self.prog == "zmesh":

@@ -42,7 +42,8 @@ def read_text(path: Path) -> str:
 
 def describe_decode_error(error: UnicodeDecodeError) -> str:
     """Say where a file cannot be decoded, and what to do."""
-    return f"invalid {error.encoding.upper()} at byte {error.start}: save the file as UTF-8"
+    line = error.object[: error.start].decode(error.encoding).count("\n") + 1
+    return f"invalid {error.encoding.upper()} in line {line}: save the file as UTF-8"
 
 
 # -- TOML --------------------------------------------------------------------------------------------------------------

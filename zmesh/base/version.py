@@ -30,5 +30,5 @@ def describe_mismatch(peer: str, peer_version: int, own: str) -> str:
     newest = release_of(max(peer_version, PROTOCOL_VERSION))
     return (
         f"{peer} runs zmesh {release_of(peer_version)}, but {own} runs {release_of(PROTOCOL_VERSION)}, and a mesh runs "
-        f"one version. To upgrade {outdated}, stop zmesh there, install {newest}, and start it again"
+        f"one version. To upgrade {outdated}: stop zmesh, install {newest}, and start it again"
     )
