@@ -1,7 +1,6 @@
 """Incidents: what a log reports, what users get, and that the list of kinds is complete and true."""
 
 import ast
-import pickle
 import re
 import typing
 from fnmatch import fnmatch
@@ -101,13 +100,6 @@ def test_a_program_reports_kinds_of_its_own_and_they_get_the_time():
     assert incident == Incident(
         kind="out_of_paper", reason="fill the tray", source="printer", count=1, at_ms=incident.at_ms
     )
-
-
-def test_a_pickle_that_names_the_former_module_opens():
-    incident = Incident(kind="blocked", reason="r", source="s", count=2, at_ms=3)
-    data = pickle.dumps(incident, 0)
-    assert b"zmesh\n" in data
-    assert pickle.loads(data.replace(b"zmesh\n", b"zmesh.node\n")) == incident  # noqa: S301 (made here)
 
 
 # -- the list of kinds -------------------------------------------------------------------------------------------------

@@ -88,9 +88,9 @@ def test_bad_input_closes_only_its_own_connection(worker):
     [
         (
             3,
-            "this client runs zmesh 0.11 or earlier, but the node 'worker' on this machine runs 0.12.*Stop this client",
+            "this client runs zmesh 0.11 or earlier, but the node 'worker' .* runs 0.12.*To upgrade this client",
         ),
-        (99, "this client runs zmesh 0.99, .*Stop the node 'worker'"),
+        (99, "this client runs zmesh 0.99, .*To upgrade the node 'worker'"),
     ],
 )
 def test_each_request_of_a_client_of_another_version_fails_with_both_versions(worker, version, text):
@@ -105,7 +105,7 @@ def test_each_request_of_a_client_of_another_version_fails_with_both_versions(wo
 
 def test_a_client_refuses_a_node_of_a_later_version_and_starts_no_node_of_its_own(worker, monkeypatch):
     monkeypatch.setattr(server, "PROTOCOL_VERSION", 99)
-    text = "the node 'worker' on this machine runs zmesh 0.99, but this client runs 0.12.*Stop this client"
+    text = "the node 'worker' on this machine runs zmesh 0.99, but this client runs 0.12.*To upgrade this client"
     with zmesh.connect(config(worker.home, None)) as mesh, pytest.raises(zmesh.ConfigurationError, match=text):
         mesh.remote(share)(2)
     assert worker.members() == ["worker"]

@@ -136,8 +136,11 @@ async def test_refusals_the_audit_log_and_certificates_are_metrics(tmp_path: Pat
         writer.write(b"this is no handshake\n")
         await until(lambda: collected(network)["zmesh_refusals_total connection"], "the stranger is counted")
         writer.close()
-        (log,) = keystore.audit().segments()
-        log.write_bytes(log.read_bytes().replace(b"node.started", b"node.stopped"))
+        files = keystore.audit()
+        (log,) = files.segments()
+        await until(lambda: b"node.started" in log.read_bytes(), "the log's thread has written the start")
+        with files.locked():
+            log.write_bytes(log.read_bytes().replace(b"node.started", b"node.stopped"))
         await network.check_audit_log()
         found = collected(network)
         assert (found["zmesh_refusals_total token"], found["zmesh_audit_faults damaged"]) == (1, 1)
