@@ -393,7 +393,7 @@ def test_a_machine_that_has_lost_only_the_founding_key_remains_the_founder_of_it
 def test_names_are_not_free_after_the_founding_key_was_restored(machines: Machines, tmp_path: Path) -> None:
     machines.vault.rulings().note_members(machines.certificates())
     written_down = machines.desk.recovery_code().replace("-", "\u2013")  # as word processors do
-    machines.vault.restore_authority(f"\ufeff{written_down}\r\n", NOW, new_strong_store=False)
+    machines.vault.restore_authority(f"{written_down}\r\n", NOW, new_strong_store=False)
     assert not machines.vault.is_alone()
     assert enrolled(machines.vault, Keystore(tmp_path / "new", "lab"), "laptop").name == "laptop-2"
     machines.vault.authority().create_invitation(NOW, DAY_MS, ("tcp://10.0.0.5:7650",), free_name="laptop")

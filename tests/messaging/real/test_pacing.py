@@ -17,6 +17,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of
 from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.topics import MANY_TOPICS
 from zmesh.messaging.pacing import MAX_TOKENS, MAX_WAIT_S, YIELD_AFTER_S, SendPacer
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S
 
 TRANSPORTS = {"unix": {}, "tls": {"unix_sockets": False}, "zeromq": {"unix_sockets": False, "tls": False}}
 WAYS = {
@@ -201,13 +202,13 @@ async def test_a_node_that_sends_and_leaves_loses_nothing(mesh: SimulatedMesh, w
 
 
 @simulated
-async def test_leaving_waits_only_briefly_for_a_subscriber_that_never_connects(mesh: SimulatedMesh):
+async def test_leaving_waits_for_a_subscriber_that_never_connects_only_until_it_counts_as_stalled(mesh: SimulatedMesh):
     network = await mesh.node("script")
     node_of(network).agent_manager.groups.publisher.subscribed("unreachable", topic_of("news"))
     await (await network.register_agent(1)).publish("news", b"only")
     began = asyncio.get_running_loop().time()
     await network.leave_network()
-    assert 1 < asyncio.get_running_loop().time() - began < 3
+    assert asyncio.get_running_loop().time() - began == pytest.approx(LAG_LIMIT_S, abs=0.1)
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)

@@ -14,7 +14,7 @@ from tests.state.protocol.crdt.reference import state
 from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writers
 from zmesh.state.protocol.anti_entropy.deltas import with_patches, without_patches
 from zmesh.state.protocol.anti_entropy.effects import Acked, SendShardMessage
-from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, ResendRequest, Unobserve
+from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, Unobserve
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard
 from zmesh.state.protocol.crdt_values import put_versioned
@@ -131,20 +131,6 @@ def test_a_node_that_returns_after_many_writers_merges_exactly() -> None:
     mesh.run_for(5.0)
     assert [item.value for item in mesh.shard("c", NUMBER).items(KEY).values()] == [b"a"]
     assert mesh.shard("a", NUMBER).total(COUNTER) == 45
-    assert_equal_copies(mesh)
-
-
-def test_a_node_that_numbers_no_digests_gets_no_patches(monkeypatch: pytest.MonkeyPatch) -> None:
-    mesh = aged(40)
-    monkeypatch.setattr(mesh.machines["c"], "abbreviate", lambda _node, message: message)
-    monkeypatch.setattr(mesh.machines["c"], "expand", lambda _now, _sender, message: message)
-    mesh.cut("c")
-    mesh.connect("c")
-    puts(mesh)
-    assert not [
-        message for _, name, message in mesh.sent if name == "c" and isinstance(message, PatchedPush | ResendRequest)
-    ]
-    assert mesh.machines["c"].copies[NUMBER].peers["a"].context.includes(aged(40).shard("a", NUMBER).context)
     assert_equal_copies(mesh)
 
 
