@@ -40,13 +40,13 @@ def soon(found: Callable[[], Any], complaint: Callable[[], object]) -> Any:
 class Resident:
     """One node. Calling it gives it an order, and returns the result."""
 
-    def __init__(self, machine: Machine, agent_id: int, log: Path, settings: dict[str, Any]) -> None:
+    def __init__(self, machine: Machine, agent_id: int, log: Path, source: Path, settings: dict[str, Any]) -> None:
         self.machine, self.agent_id, self.log = machine, agent_id, log
         self.name: str = settings["node_id"]
         self.home = Path(settings["home"])
         self._command = [sys.executable, str(PROGRAM), str(agent_id), json.dumps(settings)]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMESH_")}
-        self._variables = inherited | {"PYTHONPATH": python_path(ROOT), "ZMESH_TRANSPORT": TRANSPORT}
+        self._variables = inherited | {"PYTHONPATH": python_path(source), "ZMESH_TRANSPORT": TRANSPORT}
         self.start()
 
     def start(self) -> None:
@@ -113,8 +113,8 @@ class Residents:
         self._stack, self._directory, self._common = stack, directory, {"mdns": False, **common}
         self._agent_ids = itertools.count(1)
 
-    def start(self, name: str, machine: Machine, **settings: Any) -> Resident:
-        """A node of this name. Nodes of one machine share their home directory."""
+    def start(self, name: str, machine: Machine, source: Path = ROOT, **settings: Any) -> Resident:
+        """A node of this name, from this ``source``. Nodes of one machine share their home directory."""
         neighbours = [each for each in self.all if each.machine is machine]
         given = {"node_id": name, "home": str(neighbours[0].home if neighbours else self._directory / name)}
         if neighbours:
@@ -122,7 +122,7 @@ class Residents:
         elif self.all:
             given["join"] = self.all[0]("invite")
         log = self._directory / f"{name}.log"
-        resident = Resident(machine, next(self._agent_ids), log, self._common | given | settings)
+        resident = Resident(machine, next(self._agent_ids), log, source, self._common | given | settings)
         self._stack.callback(resident.kill)
         self.all.append(resident)
         return resident
