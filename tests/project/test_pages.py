@@ -170,6 +170,8 @@ def test_every_option_and_variable_exists() -> None:
 
 # A file, two attributes of spans, and a logger.
 NOT_PYTHON_NAMES = {"zmesh.ack", "zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers", "zmesh.publish"}
+# These are the present and the former logger of the commands.
+NOT_PYTHON_NAMES |= {"zmesh.commands", "zmesh.door"}
 # These are ZeroMQ services.
 NOT_PYTHON_NAMES |= {"zmesh.broadcast", "zmesh.put", "zmesh.register", "zmesh.send", "zmesh.subscribe"}
 
