@@ -139,10 +139,11 @@ if TYPE_CHECKING:
     from zmesh.state.api.strong_keys import Fence, StrongValue, Transaction
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.budget import StoreUsage
+    from zmesh.state.documents import Document
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
     from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
-    from zmesh.state.values import Document, Resolution
+    from zmesh.state.versioned import Resolution
 else:
 
     def __getattr__(name: str) -> object:
@@ -159,7 +160,8 @@ _LATE_MODULES = (
     "zmesh.state.api.shared_state",
     "zmesh.state.api.locks",
     "zmesh.state.strong.store",
-    "zmesh.state.values",
+    "zmesh.state.versioned",
+    "zmesh.state.documents",
     "zmesh.state.state",
     "zmesh.state.backup",
     "zmesh.client.areas.blocking_state",

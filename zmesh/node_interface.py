@@ -21,7 +21,7 @@ from zmesh.registry.registry import Registry
 # These modules are loaded on first use: see ``zmesh/state/lazy_start.py``.
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
-    from zmesh.state.state import StateHost
+    from zmesh.state.host import StateHost
 
 # If the mesh has an access policy, this variable holds the ``FunctionServer`` of the running function. Nested calls are
 # then sent from that function's agent, so that they are authorized with the agent's rights.

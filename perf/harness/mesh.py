@@ -36,7 +36,7 @@ NODE_MODULES = (
     "cryptography.x509",
     "cryptography.hazmat.primitives.serialization",
     "zmesh.node.real_environment",
-    "zmesh.state.state",
+    "zmesh.state.host",
     "zmesh.state.strong.service",
     "zmesh.coordinator.coordination",
 )

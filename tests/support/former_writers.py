@@ -6,7 +6,7 @@ from hashlib import blake2b
 
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard, shard_of
-from zmesh.state.values import HEAD
+from zmesh.state.versioned import HEAD
 
 COUNTER = "starts"
 NUMBER = shard_of(COUNTER)

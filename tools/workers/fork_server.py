@@ -31,7 +31,7 @@ ORPHAN_POLL_S: Final = 0.02
 PRELOADED: Final = (
     "zmesh.api",
     "zmesh.node.real_environment",
-    "zmesh.state.state",
+    "zmesh.state.host",
     "zmesh.coordinator.coordination",
     "zmesh.functions.backends.calls",
     "zmesh.functions.jobs.service",

@@ -7,8 +7,13 @@ and the locks, elections and jobs of other components. docs/reference/state.md h
 docs/design/10-shared-state.md the design.
 
 - ``api/``: the public classes that nodes and clients have in common
-- ``state``: ``State``, its local backend, and ``StateHost``, which assembles both stores on a node
-- ``values``: the local backend of counters, flags, registers, sets and maps; documents and versioned bytes
+- ``state``: ``State``, the interface for users
+- ``local_state``: its backend, which authorizes each operation and chooses the store
+- ``host``: assembles both stores on a node
+- ``values``: the local backend of counters, flags, registers, sets and maps
+- ``versioned``: the bytes of ``put`` and ``get``, and their conflicts
+- ``documents``: shared Yjs documents
+- ``recent_writes``: the notices that let the receiver of a message read what its sender has written
 - ``consistency``: how each consistency level reads and writes
 - ``causal_history``: the writes that a node has seen at the level CAUSAL, and their announcement to other nodes
 - ``lost_writes``: gives up CAUSAL writes that were lost with their writer

@@ -25,7 +25,7 @@ DELAY_S: Final = 1.0
 
 def load_state() -> None:
     """Import the modules of shared state and coordination."""
-    load("zmesh.state.state")
+    load("zmesh.state.host")
     load("zmesh.coordinator.coordination")
 
 

@@ -28,7 +28,7 @@ STEPS = [
         "node.control.thread:ControlLoop.watch_sockets",
         "transport.tls:TlsListener.start",
         "messaging.durable.service:DurableMessages.start",
-        "state.state:StateHost.start",
+        "state.host:StateHost.start",
         "registry.discovery.service:Discovery.start",
         "node.real_environment:KeystoreHome.announce",
         "node.joining:Joiner.wait_until_found",

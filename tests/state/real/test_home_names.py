@@ -40,7 +40,7 @@ may.lock = [">"]
 
 @pytest.fixture(autouse=True)
 def _settled_soon(monkeypatch):
-    monkeypatch.setattr("zmesh.state.state.VoterSettings", partial(VoterSettings, settle_s=0.1))
+    monkeypatch.setattr("zmesh.state.host.VoterSettings", partial(VoterSettings, settle_s=0.1))
 
 
 def plan(node, level, timeout_s=PATIENCE_S):

@@ -37,7 +37,7 @@ NEEDLE = b"needle" * 10
 @pytest.fixture(autouse=True)
 def _settled_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes of this process, where the group begins, take others in as soon as they see them."""
-    monkeypatch.setattr("zmesh.state.state.VoterSettings", partial(VoterSettings, settle_s=0.1))
+    monkeypatch.setattr("zmesh.state.host.VoterSettings", partial(VoterSettings, settle_s=0.1))
 
 
 @asynccontextmanager

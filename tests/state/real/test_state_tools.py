@@ -100,7 +100,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
 ) -> None:
     # A transfer is given up after these times, and a slow disk may need longer.
     slow_elections = partial(RaftSettings, election_timeout_s=(PATIENCE_S, 2 * PATIENCE_S))
-    monkeypatch.setattr("zmesh.state.state.RaftSettings", slow_elections)
+    monkeypatch.setattr("zmesh.state.host.RaftSettings", slow_elections)
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         client = await mesh.node(None, client=True)

@@ -13,7 +13,7 @@ from zmesh import AgentNetwork, ConsistencyLevel
 from zmesh.state.causal_history import CAUSES_BYTES, CausalPast, encode_causes
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta
-from zmesh.state.values import HEAD
+from zmesh.state.versioned import HEAD
 
 QUORUM = ConsistencyLevel.QUORUM
 CAUSAL = ConsistencyLevel.CAUSAL

@@ -12,7 +12,7 @@ from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, DistributedState
 from zmesh.state.causal_history import encode_causes
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.values import MAX_SIBLINGS, Versioned
+from zmesh.state.versioned import MAX_SIBLINGS, Versioned
 
 CAUSAL = ConsistencyLevel.CAUSAL
 SETTLE_S = 5.0

@@ -17,9 +17,9 @@ from zmesh import IncidentKind
 from zmesh.base.records import StrongPart
 from zmesh.node.own_record import OwnRecord
 from zmesh.security.policy.enforcer import AccessControl
+from zmesh.state.host import StateHost
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.recovery import check_one_store, recovered_id, supersedes, with_counters_advanced
-from zmesh.state.state import StateHost
 from zmesh.state.strong import replica_lifecycle
 
 SETTLE_S = 15.0

@@ -27,7 +27,7 @@ from zmesh.security.policy.rules import ANYTHING, Act
 
 # These modules are loaded on first use: see ``zmesh/state/lazy_start.py``.
 if TYPE_CHECKING:
-    from zmesh.state.state import StateHost
+    from zmesh.state.host import StateHost
     from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 
 POLL_S: Final = 0.25

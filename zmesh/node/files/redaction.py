@@ -31,11 +31,11 @@ from zmesh.security.crypto.keys import explained, read_private
 from zmesh.security.node_identities import NodeStore, StateFiles
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
+from zmesh.state.host import StateHost
 from zmesh.state.protocol.anti_entropy_codec import decode_items, encode_items
 from zmesh.state.protocol.anti_entropy_messages import Digest
 from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import SHARDS, Commit, key_of_row
-from zmesh.state.state import StateHost
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService
 from zmesh.state.weak.disk import changes_of, read_context
