@@ -13,7 +13,7 @@ docs/design/10-shared-state.md the design.
 - ``values``: the local backend of counters, flags, registers, sets and maps
 - ``versioned``: the bytes of ``put`` and ``get``, and their conflicts
 - ``documents``: shared Yjs documents
-- ``recent_writes``: the notices that let the receiver of a message read what its sender has written
+- ``notices``: lets the receiver of a message read what its sender has written
 - ``consistency``: how each consistency level reads and writes
 - ``causal_history``: the writes that a node has seen at the level CAUSAL, and their announcement to other nodes
 - ``lost_writes``: gives up CAUSAL writes that were lost with their writer

@@ -93,7 +93,7 @@ class StateHost:
             plane.links,
             is_ephemeral=is_on_ephemeral,
         )
-        self._announce = announce
+        self.notices = self.weak.recent
         self._is_in_full_epoch = False
         self.weak.replicator.on_placement.append(self._announce_epoch)
         # ``past`` has the CAUSAL writes that this node has seen, and the announcer sends it ahead of messages.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 from zlib import crc32
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.errors import MinorityPartition
@@ -65,7 +65,7 @@ def _hash(key: str) -> int:
     return crc32(key.encode()) or 1
 
 
-class RecentWrites:
+class Notices:
     """The notices of this node: it collects them, sends them, and waits for their writes."""
 
     def __init__(
@@ -239,6 +239,23 @@ class RecentWrites:
             self._links.preamble_version += 1
             if self._has_up_to_date:
                 self._set_preambles()
+
+    def export(self) -> bytes:
+        """Encode the notices that this node knows, for a record that is stored. Returns b"" if there are none."""
+        self._add_own()
+        self._drop_ended()
+        now = self._clock()
+        rows = [(*name, each.counter, each.ends_at - now) for name, each in self._notices.items()]
+        return msgpack.encode(rows[-PER_RECORD:]) if rows else b""
+
+    def adopt(self, data: bytes) -> None:
+        """Add the notices that ``export`` has returned, on any node and at any earlier time."""
+        if not data:
+            return
+        for number, key_hash, replica_id, counter, life_s in msgpack.decode(data):
+            self._add(number, key_hash, replica_id, counter, self._clock() + life_s, "stored")
+        self._links.preamble_version += 1
+        self._set_preambles()
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
