@@ -338,17 +338,28 @@ class PathsWork(Checker):
 
     It applies while one node that relays can be dialled by all, or while one node can dial all and be dialled by all.
     Otherwise the membership itself may be partitioned.
+
+    A node checks only the paths that it uses, and in a large mesh each view gives it other neighbours. So the time
+    within which it must report a missing path runs only while it needs that path.
     """
 
     def __init__(self, world: World, mesh: FirewalledMesh) -> None:
         super().__init__(world)
         self._mesh = mesh
+        self._changed_at = 0.0
+        # The seconds since that change for which a source has needed a path to a target.
+        self._needed_s: Counter[tuple[str, str]] = Counter()
         world.after(1.0, self._check)
 
     def _check(self) -> None:
         world = self.world
         world.after(1.0, self._check)
         changed_at = max(self._mesh.changed_at, *(host.changed_at for host in world.hosts.values()))
+        if changed_at != self._changed_at:
+            self._changed_at = changed_at
+            self._needed_s.clear()
+        for node in self._nodes():
+            self._needed_s.update((node.node_id, name) for name in set(node.partners()) if node.member(name))
         if world.now - changed_at >= STABLE_S and self._has_hub():
             for complaint in self.complaints():
                 world.fail(None, complaint)
@@ -361,9 +372,11 @@ class PathsWork(Checker):
             for hub in names
         )
 
+    def _nodes(self) -> list[RelayingProcess]:
+        return [node for node in self._mesh.nodes() if isinstance(node, RelayingProcess)]
+
     def complaints(self) -> list[str]:
-        nodes = [node for node in self._mesh.nodes() if isinstance(node, RelayingProcess)]
-        return [found for pair in itertools.permutations(nodes, 2) if (found := self._complaint(*pair))]
+        return [found for pair in itertools.permutations(self._nodes(), 2) if (found := self._complaint(*pair))]
 
     def _complaint(self, one: RelayingProcess, other: RelayingProcess) -> str:
         mesh = self._mesh
@@ -375,6 +388,8 @@ class PathsWork(Checker):
             return f"{source} still reaches {target} through a relay" if target in one.routes else ""
         if mesh.has_relay_for(source, target):
             return "" if one.reaches(target) else f"{source} has no path to {target}, although both reach a relay"
+        if self._needed_s[source, target] < STABLE_S:
+            return ""
         for node, peer in ((one, target), (other, source)):
             is_listed_as_up = node.member(peer) is not None
             if is_listed_as_up and node.complained_at.get(peer, 0.0) < self.world.now - STABLE_S:
