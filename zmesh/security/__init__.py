@@ -35,9 +35,6 @@ else:
         """Import the public API, and with it the cryptography libraries, when a name is first used."""
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh.security' has no attribute {name!r}")
-        # ``Keystore`` is internal, but the scripts that wrote and check old home directories import it from here.
-        if name == "Keystore":
-            return import_module("zmesh.security.keystore").Keystore
         api = import_module("zmesh.security.api")
         globals().update({each: getattr(api, each) for each in api.__all__}, __all__=api.__all__)
         if name not in globals():
