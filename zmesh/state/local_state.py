@@ -18,11 +18,11 @@ from zmesh.errors import ConcurrentWrites, Refused, UsageError
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
+from zmesh.state.api.basis import BLIND, Basis
 from zmesh.state.api.codec import converted
 from zmesh.state.api.held_locks import unguarded
-from zmesh.state.api.read_clock import REVISION
 from zmesh.state.api.retries import RetryQueue, TaskSignal
-from zmesh.state.api.shared_state import STRONG, Seen
+from zmesh.state.api.shared_state import STRONG
 from zmesh.state.api.strong_keys import KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.consistency import MIN_COPY_WAIT_S, Causal, CausalCrdt, Level
@@ -76,11 +76,10 @@ class LocalState:
     async def put(
         self,
         given: DistributedState,
-        seen: Seen,
+        basis: Basis,
         ttl_s: float | None,
         timeout_s: float,
         readers: Sequence[str] | None,
-        revision: int | None,
     ) -> DistributedState:
         key = given.state_id
         data = given.data
@@ -95,14 +94,12 @@ class LocalState:
         with marking_user_timeout(timeout_s):
             state = replace(given, data=data)
             if given.consistency_level is STRONG:
-                written = await self._put_strong(state, ttl_s, seen, timeout_s, revision)
+                written = await self._put_strong(state, basis, ttl_s, timeout_s)
             else:
                 try:
-                    written = await level.put(state, ttl_s, seen, timeout_s, revision)
+                    written = await level.put(state, basis, ttl_s, timeout_s)
                 except KeyIsStrong:
-                    # An update that is based on a value of the weak store is outdated, and no key has revision 0.
-                    read_at = seen[-1].vector_clock.get(REVISION, 0) if seen and revision is not None else None
-                    written = await self._put_strong(state, ttl_s, None, timeout_s, read_at)
+                    written = await self._put_strong(state, basis, ttl_s, timeout_s)
                 except ConcurrentWrites as conflict:
                     raise ConcurrentWrites(key, tuple(map(self.opened, conflict.states))) from None
         if self._pacer.must_yield_after_write:
@@ -110,15 +107,15 @@ class LocalState:
         return written
 
     async def _put_strong(
-        self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float, revision: int | None
+        self, state: DistributedState, basis: Basis, ttl_s: float | None, timeout_s: float
     ) -> DistributedState:
         """Write to the Raft store, and leave a marker that sends the other levels there, and wakes their watches."""
-        written = await self._levels[STRONG].put(state, ttl_s, seen, timeout_s, revision)
+        written = await self._levels[STRONG].put(state, basis, ttl_s, timeout_s)
         marker = DistributedState(state_id=state.state_id, agent_id=0, consistency_level=STRONG)
         with unguarded():
             use = self.weak.use_of(state.state_id)
             shard = await self.weak.writable(use, state.state_id, (state.state_id, None))
-            self.versioned.put(shard, state.state_id, marker, ttl_s=None, seen=None)
+            self.versioned.put(shard, marker, BLIND)
         return written
 
     def _encrypt(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:

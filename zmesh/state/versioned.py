@@ -5,15 +5,15 @@ from __future__ import annotations
 import enum
 import logging
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.public import exported_from
 from zmesh.errors import ConcurrentWrites, MessageTooLarge, UsageError
+from zmesh.state.api.basis import Basis, TrackedClock, WriteKind, is_replica_id, joined_clocks
 from zmesh.state.api.codec import VALUE_BYTES
-from zmesh.state.api.read_clock import FRESH, ReadClock
 from zmesh.state.protocol import crdt, crdt_values
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Shard
@@ -88,14 +88,12 @@ class Versioned:
     def put(
         self,
         shard: Shard,
-        key: str,
         state: DistributedState,
+        basis: Basis,
         *,
-        ttl_s: float | None,
-        seen: Sequence[DistributedState] | None,
+        ttl_s: float | None = None,
         causes: bytes = b"",
         archive: bytes = b"",
-        update: int | None = None,
     ) -> DistributedState:
         """Write a value in place of those that the writer has ``seen``.
 
@@ -104,23 +102,25 @@ class Versioned:
         ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if an
         ``update`` of a key without a policy has not seen all values, or if ``MAX_SIBLINGS`` values would stay.
         """
+        key = state.state_id
+        is_update = basis.kind is WriteKind.UPDATE
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
 
         present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
         if not is_marker(state) and any(item.value == MARKER for item in present):
             raise KeyIsStrong
-        clock = self._clock_to_replace(shard, key, seen, has_siblings=len(present) > 1 and not is_marker(state))
+        clock = self._clock_to_replace(shard, key, basis.seen, has_siblings=len(present) > 1 and not is_marker(state))
         node = writer_of(shard.replica_id)
         own = []
         if clock is not None:
             has_policy = self._policy_of(key) is not None
             # A state bears the agent id of its last writer, so that id cannot tell the updates of two clients apart.
-            if has_policy or update != FRESH or isinstance(state.vector_clock, ReadClock):
+            if has_policy or not is_update or isinstance(state.vector_clock, TrackedClock):
                 own = self._earlier_writes(node, state, present)
             kept = [item for item in present if not (crdt_values.covers(clock, item.dot) or item.dot in own)]
-            if kept and update is not None and not has_policy:
-                is_read_here = update == FRESH and isinstance((seen or [state])[-1].vector_clock, ReadClock)
+            if kept and is_update and not has_policy:
+                is_read_here = isinstance(state.vector_clock, TrackedClock)
                 may_replace = partial(_may_replace_unread, shard, present, is_read_here=is_read_here)
                 self._check_update(key, clock, present, kept, may_replace)
                 own += [item.dot for item in kept]
@@ -130,7 +130,7 @@ class Versioned:
                     raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
                 clock = None
 
-        level = LEVELS.index(state.consistency_level) | (0 if update is None else IS_UPDATE)
+        level = LEVELS.index(state.consistency_level) | (IS_UPDATE if is_update else 0)
         blob = HEAD.pack(state.agent_id, level, len(causes)) + causes + state.data
         use = self._store.use_of(key)
         is_guess = key in use.guessed_absent and not present and not is_marker(state)
@@ -143,7 +143,7 @@ class Versioned:
         )
         if expires_ms:
             self._store.ttls.start(crdt.shard_of(key), key, item, expires_ms)
-        if isinstance(state.vector_clock, ReadClock):
+        if isinstance(state.vector_clock, TrackedClock):
             state.vector_clock.written[node, state.agent_id] = item.dot
         self._store.wrote(use, key)
         return self._state_of(key, item)
@@ -180,7 +180,7 @@ class Versioned:
             logger.warning(message, key)
 
     def _clock_to_replace(
-        self, shard: Shard, key: str, seen: Sequence[DistributedState] | None, *, has_siblings: bool
+        self, shard: Shard, key: str, seen: dict[str, int] | None, *, has_siblings: bool
     ) -> dict[str, int] | None:
         """Return a clock that covers the values that count as seen, or None if the write replaces all values."""
         if seen is None:
@@ -188,7 +188,7 @@ class Versioned:
             keeps_siblings = self._policy_of(key) is Resolution.KEEP_ALL and has_siblings
             return {} if keeps_siblings else None
 
-        clock = joined_clocks(seen)
+        clock = dict(seen)
         # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
         # write too, and mark it as replaced. So limit the entry to the writes that exist.
         if shard.replica_id in clock:
@@ -198,7 +198,7 @@ class Versioned:
     def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
         """Return the dots of this writer's own earlier values, which a write of ``state`` replaces."""
         basis = state.vector_clock
-        if isinstance(basis, ReadClock) and not basis.is_restored:
+        if isinstance(basis, TrackedClock) and not basis.is_copy:
             # ``state`` comes from a read, so it replaces the last write that was based on the same read.
             last = basis.written.get((node, state.agent_id))
             return [] if last is None else [last]
@@ -241,7 +241,7 @@ class Versioned:
             return self._latest(key, present)
         if policy is Resolution.LAST_WRITER:
             # The read has decided the conflict, so a write that is based on it must replace the losers too.
-            latest.vector_clock = ReadClock(joined_clocks(found))
+            latest.vector_clock.update(joined_clocks(found))
             return latest
         if isinstance(policy, Resolution):
             raise ConcurrentWrites(key, tuple(found))
@@ -251,7 +251,7 @@ class Versioned:
         merged = DistributedState(
             state_id=key, agent_id=latest.agent_id, data=data, consistency_level=latest.consistency_level
         )
-        return self.put(shard, key, merged, ttl_s=None, seen=found)
+        return self.put(shard, merged, Basis(seen=joined_clocks(found)))
 
     def _latest(self, key: str, present: list[CrdtItem]) -> DistributedState:
         """The result of a read without a policy.
@@ -261,7 +261,7 @@ class Versioned:
         """
         latest = self._state_of(key, present[-1])
         if not _is_update(present[-1]):
-            latest.vector_clock = ReadClock(crdt_values.clock_of(present))
+            latest.vector_clock.update(crdt_values.clock_of(present))
         return latest
 
     def markers(self, shard: Shard, key: str) -> list[Dot]:
@@ -289,11 +289,13 @@ class Versioned:
         blob = item.value if isinstance(item.value, bytes) else b""
         agent_id, level, causes_bytes = HEAD.unpack_from(blob) if len(blob) >= HEAD.size else (0, 0, 0)
         level &= ~IS_UPDATE
+        clock = TrackedClock(crdt_values.clock_of([item]))
+        clock.key = key
         return DistributedState(
             state_id=key,
             agent_id=agent_id,
             version=item.version,
-            vector_clock=ReadClock(crdt_values.clock_of([item])),
+            vector_clock=clock,
             data=blob[HEAD.size + causes_bytes :],
             replicas=list(self._store.shard_map.replicas_of(key)),
             consistency_level=LEVELS[level] if level < len(LEVELS) else ConsistencyLevel.EVENTUAL,
@@ -335,11 +337,6 @@ def _may_replace_unread(
     return any(replica_id != item.dot.replica_id and writer_of(replica_id) == node for replica_id in read)
 
 
-def is_replica_id(name: str) -> bool:
-    """Whether an entry of a vector clock has the form ``NODE~SUFFIX``. Other entries are the program's own."""
-    return "~" in name
-
-
 def _covers_other_nodes_writes(clock: dict[str, int], item: CrdtItem, node: str) -> bool:
     """Whether ``clock`` covers every write in the item's history, apart from those of ``node``."""
     return all(crdt_values.covers(clock, dot) or writer_of(dot.replica_id) == node for dot in item.clock)
@@ -351,12 +348,3 @@ def _is_later_by_user_entries(clock: dict[str, int], item: CrdtItem) -> bool:
         clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)
     ]
     return any(differences) and min(differences) >= 0
-
-
-def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:
-    """Join version vectors."""
-    clock: dict[str, int] = {}
-    for state in states:
-        for replica_id, counter in state.vector_clock.items():
-            clock[replica_id] = max(counter, clock.get(replica_id, 0))
-    return clock

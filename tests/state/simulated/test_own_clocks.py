@@ -10,6 +10,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, DistributedState
+from zmesh.state.api.basis import Basis
 from zmesh.state.causal_history import encode_causes
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.versioned import MAX_SIBLINGS, Versioned
@@ -64,7 +65,7 @@ async def test_value_with_own_entries_in_its_stored_history_blocks_nothing(mesh:
     store = node_of(a).state_host.weak
     shard = await store.readable(store.use_of("plan"))
     causes = encode_causes({shard_of("plan"): {"a": 1}})
-    Versioned(store).put(shard, "plan", plan({"a": 2}), ttl_s=None, seen=[plan({"a": 2})], causes=causes)
+    Versioned(store).put(shard, plan({"a": 2}), Basis(seen={"a": 2}), causes=causes)
     await check_usable(b, a)
 
 

@@ -11,6 +11,7 @@ from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import UsageError
 from zmesh.node.clients.messages import Op, Options, Request
 from zmesh.serialization.encoding import Mismatch, write
+from zmesh.state.api.basis import BLIND, Basis
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.protocol.crdt import ItemKind
 
@@ -31,7 +32,7 @@ class StateArguments(Struct, omit_defaults=True):
     data: bytes = b""
     amount: int = 0
     state: DistributedState | None = None
-    seen: list[DistributedState] | None = None
+    basis: Basis = BLIND
     readers: Any = None
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     fence: Fence | None = None
@@ -44,8 +45,6 @@ class StateArguments(Struct, omit_defaults=True):
     """The process id of the client that asks for a lock."""
     is_lost: bool = False
     """When a lock is released, whether the client had already lost it."""
-    revision: int | None = None
-    """The revision that a STRONG key must have to be written, or 0 if it must be absent."""
 
 
 def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:

@@ -7,7 +7,7 @@ clients import these modules, so they must import neither asyncio nor a store.
 - ``shared_state``: ``SharedState``, which is ``mesh.state``, and keys with a consistency level
 - ``crdts``: counters, flags, registers, sets and maps
 - ``strong_keys``: strong keys, fences and transactions
-- ``lost_updates``: the warning about a STRONG write that replaces a version which it has not read
+- ``basis``: what a write is based on, which tells an update from an overwrite
 - ``retries``: the order in which conflicting transactions run again
 - ``locks``: ``Locks``, which is ``mesh.coordinator`` on a client, and ``Lock``
 - ``codec``: how values are converted for storage
