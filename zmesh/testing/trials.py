@@ -93,6 +93,8 @@ SUBJECTS: Final = {
     "strong": "tests.subjects.strong:StrongSubject",
     "strong-machines": "tests.subjects.strong:MachinesStrongSubject",
     "strong-rests": "tests.subjects.strong:RestingStrongSubject",
+    "state": "tests.subjects.shared_state:StateSubject",
+    "state-wide": "tests.subjects.shared_state:WideStateSubject",
     "work": "tests.subjects.work:WorkSubject",
     "keyed": "tests.subjects.work:KeyedSubject",
     "jobs": "tests.subjects.jobs:JobsSubject",
