@@ -11,15 +11,19 @@ Clients import this module, so it must import neither asyncio nor a node.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from zmesh.errors import UsageError
 from zmesh.serialization import checks, graph, wire
 from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
+from zmesh.serialization.unknown_fields import UnknownFields
 from zmesh.state.api.codec import UNTYPED, ValueCodec, decode_value, encode_value
 from zmesh.state.protocol.kv_store import VALUE_BYTES
+
+# All codecs share these, because a program may read an object through one handle, and write it through another.
+_UNKNOWN_FIELDS: Final = UnknownFields()
 
 
 def codec_for(key: str, kind: object) -> ValueCodec:
@@ -40,6 +44,7 @@ class TypedCodec(ValueCodec):
         self._kind = kind
         self._reader = reader_of(kind)
         self._writer = self._reader.writer
+        self._has_records = graph.RECORDS in self._reader.type.traits
 
     def to_bytes(self, value: Any) -> bytes:
         packed = self._pack(value)
@@ -54,14 +59,35 @@ class TypedCodec(ValueCodec):
     def from_bytes(self, data: bytes | None) -> Any:
         if data is None or self._kind is bytes:
             return data
+        has_json = is_json(data)
+        payload = data.removeprefix(PACKED_MARK)
         try:
-            return self._read(data.removeprefix(PACKED_MARK), as_json=is_json(data))
+            value = self._read(payload, as_json=has_json)
         except Mismatch as error:
             # Text that was written without a type may be plain UTF-8 instead of JSON.
             if self._kind is str:
                 with suppress(UnicodeDecodeError):
                     return data.decode()
             raise self._unreadable(error) from None
+        if self._has_records:
+            with suppress(*UNREADABLE):
+                # If the round trip changes the bytes, decoding may have skipped unknown fields.
+                if self._writer.write(value, as_json=has_json, warns=False) != payload:
+                    self._remember_unknown(value, _as_msgpack(payload))
+        return value
+
+    def rewrite_bytes(self, value: Any, replaced: Any) -> bytes:
+        data = self.to_bytes(value)
+        if not (self._has_records and _UNKNOWN_FIELDS):
+            return data
+        if is_json(data):
+            with suppress(*UNREADABLE):
+                plain = self._plain_with_unknown(value, msgspec.json.decode(data), replaced)
+                data = msgspec.json.encode(plain).ljust(2)
+                # An unknown field may have no exact form in JSON.
+                if len(data) <= VALUE_BYTES and msgspec.json.decode(data) == plain:
+                    return data
+        return self._packed_with_unknown(value, replaced)
 
     def to_plain(self, value: Any) -> Any:
         """Convert a value for a CRDT. Try its MessagePack form, then its JSON form, and else store it packed."""
@@ -72,14 +98,46 @@ class TypedCodec(ValueCodec):
             return plain
         if data := self._exact_json(value, packed):
             plain = msgspec.json.decode(data)
-            if self._is_exact(self.from_plain(plain), packed):
+            if self._is_exact(self._read_plain(plain), packed):
                 return plain
         return PACKED_MARK + packed
 
     def from_plain(self, plain: Any) -> Any:
-        """Reverse ``to_plain``. Plain data may come from the MessagePack form or the JSON form, so try both."""
+        """Reverse ``to_plain``."""
         if _is_marked(plain):
             return self.from_bytes(plain)
+        value = self._read_plain(plain)
+        if self._has_records:
+            with suppress(UsageError, *UNREADABLE):
+                if decode_value(self._writer.write(value)) != plain:
+                    self._remember_unknown(value, write(plain))
+        return value
+
+    def rewrite_plain(self, value: Any, replaced: Any) -> Any:
+        plain = self.to_plain(value)
+        if not (self._has_records and _UNKNOWN_FIELDS):
+            return plain
+        if not _is_marked(plain):
+            with suppress(UsageError, *UNREADABLE):
+                plain = self._plain_with_unknown(value, plain, replaced)
+                encode_value(plain)  # This refuses an unknown field that is not plain data.
+                return plain
+        return self._packed_with_unknown(value, replaced)
+
+    def may_lack_fields(self, value: Any) -> bool:
+        return self._has_records and _UNKNOWN_FIELDS.may_be_missing_in(value)
+
+    def _remember_unknown(self, value: object, packed: bytes) -> None:
+        _UNKNOWN_FIELDS.remember(self._reader.type, value, packed)
+
+    def _plain_with_unknown(self, value: object, plain: Any, replaced: object) -> Any:
+        return decode_value(_UNKNOWN_FIELDS.restore(self._reader.type, value, write(plain), replaced=replaced))
+
+    def _packed_with_unknown(self, value: object, replaced: object) -> bytes:
+        return PACKED_MARK + _UNKNOWN_FIELDS.restore(self._reader.type, value, self._pack(value), replaced=replaced)
+
+    def _read_plain(self, plain: Any) -> Any:
+        """Plain data may come from the MessagePack form or the JSON form, so try both."""
         try:
             return self._read(write(plain))
         except Mismatch as error:
@@ -158,6 +216,12 @@ def _readable_part(plain: Any) -> Any:
         with suppress(msgspec.DecodeError):
             return msgspec.json.decode(readable_bytes(plain))
     return plain
+
+
+def _as_msgpack(payload: bytes) -> bytes:
+    if is_json(payload):
+        return write(msgspec.json.decode(payload))
+    return payload
 
 
 def _is_marked(value: object) -> bool:

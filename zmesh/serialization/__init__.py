@@ -15,6 +15,7 @@ decodes, and pydantic validates its own models and metadata.
 - ``checks``: rejects invalid values that msgspec and pydantic accept.
 - ``sending``: what is checked, and which classes are named, before a value is encoded.
 - ``declared``: reduces a value to its declared fields, for JSON and the gateway.
+- ``unknown_fields``: keeps the stored fields that only a newer version of a class knows.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.
 - ``arrays``: numpy's arrays.
 - ``recording``: how a job identifies, compares and stores values.

@@ -13,8 +13,6 @@ that only reads a new actor stores nothing, so looking up unknown keys does not 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
 from functools import (
     cached_property,  # noqa: TID251  # to recognize those of users
     partial,
@@ -22,7 +20,7 @@ from functools import (
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from msgspec import UNSET, DecodeError, Raw, Struct, msgpack
+from msgspec import UNSET, Raw, Struct, msgpack
 
 from zmesh.base.interpreter.patches import report_assignments
 from zmesh.coordinator.keyed.states import KeyedStates
@@ -30,13 +28,11 @@ from zmesh.errors import UsageError
 from zmesh.serialization.checks import set_class_defaults
 from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
 from zmesh.serialization.graph import CLASS_DEFAULTS, Record, Type
+from zmesh.serialization.unknown_fields import Fields, UnknownFields, visit_records
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
 from zmesh.state.strong.store import change
-
-# These are the fields of one MessagePack map, with their values still encoded.
-Fields = dict[Any, Raw]
 
 # The first bytes of MessagePack's maps and arrays that have items.
 _NON_EMPTY_CONTAINERS: Final = frozenset({*range(0x81, 0x90), *range(0x91, 0xA0), *range(0xDC, 0xE0)})
@@ -56,7 +52,8 @@ class StateCodec:
             self._reader = reader_of(cls)
         except Mismatch as error:
             raise UsageError(f"the state of {self._name} cannot be stored ({error}): {remedy}") from None
-        record = self._reader.type.core
+        self.type = self._reader.type
+        record = self.type.core
         if not isinstance(record, Record) or record.is_array or record.is_root:
             raise UsageError(f"the state of {self._name} has no named fields: {remedy}")
         self.fields = {field.name for field in record.fields}
@@ -78,7 +75,7 @@ class StateCodec:
         # class, so the field would be missing if a method returned the object. A ``__dict__`` with too few entries
         # reveals that case. Nested objects are not inspected here, so a class with such defaults is always completed.
         if self._has_nested_defaults or len(getattr(instance, "__dict__", self.fields)) < len(self.fields):
-            set_class_defaults(self._reader.type, instance)
+            set_class_defaults(self.type, instance)
         return instance
 
     def _read(self, data: bytes) -> Any:
@@ -97,7 +94,7 @@ class StateCodec:
             data = self._reader.writer.write(instance)
         except Mismatch as error:
             raise TypeError(f"the state of {self._name} cannot be serialized: {error}") from None
-        return bytes(_visit_records(instance, Raw(data), _add_omitted)) if self._omits_defaults else data
+        return visit_records(self.type, instance, data, _add_omitted) if self._omits_defaults else data
 
 
 def _omits_defaults(kind: Type, seen: set[Type]) -> bool:
@@ -115,34 +112,27 @@ def _add_omitted(value: object, record: Record, fields: Fields) -> None:
     for field in record.fields:
         if field.key in fields:
             continue
-        part = getattr(value, field.name)
+        part = record.part_of(value, field)
         if part is not UNSET:
             fields[field.key] = Raw(reader_of(field.type.annotation).writer.write(part))
 
 
 class Draft:
-    """The instance that one call may change.
-
-    The stored state may have fields that only a newer version of the code knows. As in Protocol Buffers, those stay
-    with their object, at any depth, and are written back with it. Say that the store has a cart with the items
-    ``[{"sku": 1, "gift": true}]``, and this node's ``Item`` has no ``gift``. The draft remembers that field for the
-    decoded ``Item`` object. Wherever the method moves the item, ``encode`` adds ``gift`` to it again.
-    """
+    """The instance that one call may change. Stored fields that its class does not know are written back with it."""
 
     def __init__(self, codec: StateCodec, stored: bytes) -> None:
         self._codec = codec
         self._stored = stored
         self.instance = codec.decode(stored)
         self._allowed_attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
-        # This has the unknown fields of each object, by ``id``. It keeps the object alive, so that no id is reused.
-        self._unknown: dict[int, tuple[object, Fields]] = {}
+        self._unknown = UnknownFields()
         # The names of the attributes that the method has set. They are tracked only for a new actor.
         self.assigned: set[str] = set()
         if not stored:
             _new_drafts[id(self.instance)] = self
         elif codec.encode(self.instance) != stored:
             # The round trip has changed the bytes, so decoding may have skipped unknown fields.
-            _visit_records(self.instance, Raw(stored), self._remember_unknown)
+            self._unknown.remember(codec.type, self.instance, stored)
 
     def encode(self) -> bytes:
         """The state to store. Raises ``TypeError`` if a change would be lost, or the next call could not read it."""
@@ -156,7 +146,7 @@ class Draft:
 
         data = self._codec.encode(self.instance)
         if self._unknown:
-            data = bytes(_visit_records(self.instance, Raw(data), self._restore_unknown))
+            data = self._unknown.restore(self._codec.type, self.instance, data)
         if data == self._stored or (not self._stored and self._is_untouched(data)):
             return self._stored
         # Check now that the next call can read this state.
@@ -171,43 +161,6 @@ class Draft:
         # assignments are not tracked, so assume that there was one.
         fields = msgpack.decode(data, type=Fields)
         return not any(bytes(raw)[0] in _NON_EMPTY_CONTAINERS for raw in fields.values())
-
-    def _remember_unknown(self, value: object, record: Record, fields: Fields) -> None:
-        unknown = {key: raw for key, raw in fields.items() if key not in record.keys}
-        if unknown and not record.keeps_unknown:
-            self._unknown[id(value)] = value, unknown
-
-    def _restore_unknown(self, value: object, _record: Record, fields: Fields) -> None:
-        if id(value) in self._unknown:
-            _, unknown = self._unknown[id(value)]
-            fields.update(unknown)
-
-
-def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fields], None]) -> Raw:
-    """Walk a value and its MessagePack encoding in parallel, and call ``visit`` for each dataclass, struct or model.
-
-    ``visit`` may edit the dict of encoded fields that it receives. Returns the encoding with those edits.
-    """
-    if isinstance(value, str | bytes | int | float | set | frozenset | None):
-        return encoded
-    # A value whose encoding has another structure, such as an array or a date, is left as it is.
-    with suppress(DecodeError, Mismatch, ValueError, TypeError):
-        parts = msgpack.decode(encoded, type=Fields | list[Raw])
-        if isinstance(parts, list):
-            parts = [_visit_records(item, raw, visit) for item, raw in zip(value, parts, strict=True)]
-        elif isinstance(value, dict):
-            for key, item in zip(list(parts), value.values(), strict=True):
-                # Match by key if possible. Encoding changes some keys, such as UUIDs, and those match by position.
-                parts[key] = _visit_records(value.get(key, item), parts[key], visit)
-        else:
-            record = reader_of(type(value)).type.core
-            if isinstance(record, Record) and not record.is_root:
-                for field in record.fields:
-                    if field.key in parts:
-                        parts[field.key] = _visit_records(getattr(value, field.name), parts[field.key], visit)
-                visit(value, record, parts)
-        return Raw(msgpack.encode(parts))
-    return encoded
 
 
 class ActorState:

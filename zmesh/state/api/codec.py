@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import reprlib
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zmesh.errors import MessageTooLarge, UsageError
+from zmesh.errors import ConcurrentWrites, MessageTooLarge, Refused, UsageError
 
 # ``B`` is the type of a key's value, and ``T`` that of a CRDT's values. Only type checkers see their defaults, which
 # Python 3.11 does not support.
@@ -33,7 +33,9 @@ VALUE_BYTES: Final = 1024 * 1024
 class ValueCodec:
     """Stores values that have no declared type as they are. ``zmesh.node.state_codec`` has the codec for types.
 
-    In that subclass, the methods that convert raise ``UsageError`` for a value of another type.
+    In that subclass, the methods that convert raise ``UsageError`` for a value of another type. ``to_bytes``
+    and ``to_plain`` write only the fields that this program knows. ``rewrite_bytes`` and ``rewrite_plain`` also keep
+    those that a newer program has stored: the ones that ``value`` was read with, or else those of ``replaced``.
     """
 
     is_canonical = True
@@ -50,6 +52,24 @@ class ValueCodec:
 
     def from_plain(self, plain: Any) -> Any:
         return plain
+
+    def rewrite_bytes(self, value: Any, replaced: Any) -> Any:
+        return value
+
+    def rewrite_plain(self, value: Any, replaced: Any) -> Any:
+        return value
+
+    def may_lack_fields(self, value: Any) -> bool:
+        """Whether ``value`` is a new object, of a class that this program knows to lack some stored fields."""
+        return False
+
+    async def read_replaced(self, value: Any, read: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the stored value whose unknown fields ``value`` must inherit, or None. Normally nothing is read."""
+        if self.may_lack_fields(value):
+            # A program may overwrite a value that it cannot read.
+            with suppress(UsageError, Refused, ConcurrentWrites):
+                return await read()
+        return None
 
     def are_equal(self, one: Any, other: Any) -> bool:
         return bool(one == other)

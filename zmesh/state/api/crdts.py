@@ -9,6 +9,7 @@ how concurrent writes are resolved. ``ttl_s`` is how long a write lasts; None me
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import Any, Generic, Protocol
 
 from zmesh.base.model import check_timeout
@@ -82,8 +83,8 @@ class Shared(Generic[T]):
     def _typed(self, plain: Any) -> Any:
         return self._codec.from_plain(plain)
 
-    def _encode(self, value: object) -> bytes:
-        return encode_value(self._codec.to_plain(value))
+    def _encode(self, value: object, replaced: object) -> bytes:
+        return encode_value(self._codec.rewrite_plain(value, replaced))
 
 
 @exported_from("zmesh")
@@ -125,7 +126,10 @@ class Register(Shared[T]):
             UsageError: The value has another type.
             MessageTooLarge: The value exceeds 1 MiB.
         """
-        await self._backend.put(b"", encode_value(None) if value is None else self._encode(value), ttl_s)
+        data = encode_value(None)
+        if value is not None:
+            data = self._encode(value, await self._codec.read_replaced(value, self.value))
+        await self._backend.put(b"", data, ttl_s)
 
 
 @exported_from("zmesh")
@@ -143,7 +147,11 @@ class MultiRegister(Shared[list[T]]):
             UsageError: The value has another type.
             MessageTooLarge: The value exceeds 1 MiB.
         """
-        await self._backend.put(b"", self._encode(value), ttl_s)
+        replaced = await self._codec.read_replaced(value, self._latest)
+        await self._backend.put(b"", self._encode(value, replaced), ttl_s)
+
+    async def _latest(self) -> T | None:
+        return next(reversed(await self.value()), None)
 
     def _typed(self, plain: Any) -> list[T]:
         return [self._codec.from_plain(value) for value in plain]
@@ -167,17 +175,20 @@ class SharedSet(Shared[list[T]]):
             UsageError: The element has another type.
             MessageTooLarge: The element exceeds 1 MiB.
         """
-        await self._backend.put(self._encode(element), b"", ttl_s)
+        await self._backend.put(self._name_of(element), b"", ttl_s)
 
     async def discard(self, element: T) -> None:
         """Remove an element. An ``add`` that has not reached this node yet stays in force."""
-        names = await self._stored_forms(element) or [self._encode(element)]
+        names = await self._stored_forms(element) or [self._name_of(element)]
         for name in names:
             await self._backend.discard(name)
 
     async def contains(self, element: T) -> bool:
         """Return whether an element is in the set."""
-        return bool(await self._backend.read(self._encode(element)) or await self._stored_forms(element))
+        return bool(await self._backend.read(self._name_of(element)) or await self._stored_forms(element))
+
+    def _name_of(self, element: T) -> bytes:
+        return encode_value(self._codec.to_plain(element))
 
     async def _stored_forms(self, element: T) -> list[bytes]:
         """Find an element by value. It may have been added before its class got a new field, for example."""
@@ -190,7 +201,7 @@ class SharedSet(Shared[list[T]]):
 
     def _typed(self, plain: Any) -> list[T]:
         # An element may be stored in several forms, and must appear only once.
-        by_encoding = {self._encode(element): element for element in map(self._codec.from_plain, plain)}
+        by_encoding = {self._name_of(element): element for element in map(self._codec.from_plain, plain)}
         return list(by_encoding.values())
 
 
@@ -210,7 +221,10 @@ class SharedMap(Shared[dict[str, T]]):
             UsageError: The value has another type.
             MessageTooLarge: The value exceeds 1 MiB.
         """
-        await self._backend.put(_name_of(field), self._encode(value), ttl_s)
+        replaced = None
+        if self._codec is not UNTYPED:
+            replaced = await self._codec.read_replaced(value, partial(self.get, field))
+        await self._backend.put(_name_of(field), self._encode(value, replaced), ttl_s)
 
     async def get(self, field: str) -> T | None:
         """Return the value of a field, or None if there is none. Raises ``UsageError`` for a value of another type."""
