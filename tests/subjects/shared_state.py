@@ -179,6 +179,12 @@ class Program:
         self.steps = []
 
     async def run(self):
+        try:
+            await self.work()
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+
+    async def work(self):
         network = self.network
         model = self.model
         await network.join_network()
