@@ -13,6 +13,8 @@ import contextlib
 import functools
 import inspect
 
+import pytest
+
 from tests.support.real_meshes import node_of
 from zmesh import AgentNetwork, NotJoined
 from zmesh.security.crypto.certificates import encode_chain, sign
@@ -141,6 +143,26 @@ async def ephemeral(mesh, name="web", **settings):
     await node.call(node_of(node.network).own_record.change, certificate=MARKED)
     await asyncio.sleep(1)
     return node
+
+
+@contextlib.contextmanager
+def holding_back(node, is_held):
+    """Delay some messages to a node. Its membership, links and topics use connections that do not keep pace."""
+    process = node.host.process
+    receive = process.receive
+    held = []
+
+    def receive_or_hold(now, sender, message):
+        if is_held(sender, message):
+            held.append((sender, message))
+        else:
+            receive(now, sender, message)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(process, "receive", receive_or_hold)
+        yield
+    for sender, message in held:
+        node.host.call(receive, sender, message)
 
 
 def knows(node, other):

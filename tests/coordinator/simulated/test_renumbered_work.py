@@ -1,13 +1,12 @@
 """Keyed agents and singletons after restarts that leave old processes in the Raft store."""
 
 import asyncio
-from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
 import zmesh
-from tests.support.directed import directed, hub_of
+from tests.support.directed import directed, holding_back, hub_of
 from tests.support.real_meshes import node_of
 from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.state.protocol.kv_store import Range
@@ -33,26 +32,6 @@ async def _idle(_term):
 @zmesh.function(durable=True)
 async def _job() -> None:
     pass
-
-
-@contextmanager
-def _holding_back(node, is_held):
-    """Delay some messages to a node. Its membership and the Raft store use connections that do not keep pace."""
-    process = node.host.process
-    receive = process.receive
-    held = []
-
-    def receive_or_hold(now, sender, message):
-        if is_held(sender, message):
-            held.append((sender, message))
-        else:
-            receive(now, sender, message)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(process, "receive", receive_or_hold)
-        yield
-    for sender, message in held:
-        node.host.call(receive, sender, message)
 
 
 async def _start_in_the_past(mesh, node, offer):
@@ -102,6 +81,33 @@ async def test_renumbered_node_queues_for_a_singleton_under_its_new_number(mesh)
     assert [term.is_held for term in terms] == [False, False, True]
 
 
+@pytest.mark.parametrize("successor", ["hub", "robot"])
+@directed
+async def test_work_moves_on_from_a_process_whose_node_has_restarted_with_a_lower_incarnation(mesh, successor):
+    terms = []
+
+    async def work(term):
+        terms.append(term)
+        await asyncio.Event().wait()
+
+    async def take_work(node):
+        await node.call(node.coordinator.singleton, "one", work)
+        await node.call((await _offer(node)).request, "key", timeout_s=4.0)
+
+    nodes = {"hub": await hub_of(mesh), "robot": await mesh.node("robot", voter=False)}
+    robot = nodes["robot"]
+    await take_work(robot)
+    earlier = robot.network.registry.incarnation_of("robot")
+    # Both nodes end, so no member remembers the robot's incarnation. Only the Raft store does.
+    robot.host.restore_disk({})
+    robot.host.clock.step_wall(-3600.0)
+    await nodes["hub"].start()
+    await robot.start()
+    await take_work(nodes[successor])
+    await mesh.until(lambda: len(terms) == 2, 1.0)
+    assert robot.network.registry.incarnation_of("robot") < earlier
+
+
 @directed
 async def test_host_that_starts_removes_those_that_have_ended_before(mesh):
     a = await mesh.node("a")
@@ -117,7 +123,7 @@ async def test_host_that_dies_before_the_first_host_sees_its_entry_is_removed(me
     await first.call(agents.request, "key")
     brief = await mesh.node("brief")
     await asyncio.sleep(1.0)
-    with _holding_back(first, lambda sender, message: sender == hub.name and not is_control(message)):
+    with holding_back(first, lambda sender, message: sender == hub.name and not is_control(message)):
         await _offer(brief)
         await asyncio.sleep(0.1)
         await brief.start()
@@ -145,7 +151,7 @@ async def test_new_process_keeps_its_lease_while_another_node_knows_only_its_pre
         return any(change.lease and "restarted" in f"{change.key} {change.value}" for change in changes())
 
     known = behind.network.registry.incarnation_of("restarted")
-    with _holding_back(behind, lambda _sender, message: is_control(message)):
+    with holding_back(behind, lambda _sender, message: is_control(message)):
         await restarted.start()
         await offer(restarted)
         if kind == "singleton":  # A candidate checks only the one before it.
