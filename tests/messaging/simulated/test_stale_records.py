@@ -48,7 +48,7 @@ async def test_a_durable_event_reaches_a_subscriber_whose_restart_became_known_a
     subscriber = await phone.register_agent(2, handler=lambda message: heard.append(message.payload))
     await subscriber.join_group("news")
     await asyncio.sleep(1.0)
-    node_of(desk).agent_manager.groups.publisher.forget_incarnation("phone")
+    node_of(desk).agent_manager.groups.publisher.forget_peer("phone", incarnation=0)
     receipt = await (await desk.register_agent(1)).publish("news", b"event", durable=True)
     await receipt.handled(timeout_s=10)
     assert heard == [b"event"]

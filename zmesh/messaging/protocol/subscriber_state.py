@@ -87,6 +87,12 @@ class SubscriberState(Struct):
     full_since: float | None = None  # The node has reported since this time that its handlers are full.
     blocks_at: float = -inf  # The node was last known to live, with a subscriber that has chosen ``BLOCK``.
     skipped_below: int = 0  # The node's last skipping ended at this number. It gets no kept frames below it.
+    enlisted_from: int = 0  # The pattern of an invited node arrived when this was the next number.
+
+    @property
+    def start(self) -> int:
+        """Where a node with a matching pattern must begin, if it does not know the topic yet."""
+        return max(self.position, self.enlisted_from)
 
     @property
     def needed_from(self) -> int:

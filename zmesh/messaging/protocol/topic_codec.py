@@ -290,6 +290,10 @@ class ArrivalReport(Struct, array_like=True, frozen=True, gc=False, tag=20):
     arrived: _Number
 
 
+class SubscriptionsDropped(Struct, array_like=True, frozen=True, gc=False, tag=21):
+    """Says that a publisher has dropped the subscriptions of the receiver's node, because that node has restarted."""
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
@@ -320,6 +324,7 @@ UnicastMessage = (
     | WaitReport
     | ChoiceUpdate
     | ArrivalReport
+    | SubscriptionsDropped
 )
 
 _decoder = LateDecoder(UnicastMessage)

@@ -22,12 +22,17 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.wildcards import matches
-from zmesh.messaging.groups.local_members import CONFLATED, GROUP, group_of, topic_of
+from zmesh.messaging.groups.local_members import CONFLATED, GROUP, PATTERN, group_of, topic_of
 from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.peer_subscription import PeerSubscription
 from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
-from zmesh.messaging.protocol.topic_codec import MAX_CATCH_UP_ENTRIES, CatchUpReply, CatchUpRequest
+from zmesh.messaging.protocol.topic_codec import (
+    MAX_CATCH_UP_ENTRIES,
+    CatchUpReply,
+    CatchUpRequest,
+    SubscriptionsDropped,
+)
 from zmesh.messaging.runtime import NodeRuntime
 
 # An exchange that takes this long is started again, because the session may have been lost.
@@ -75,6 +80,7 @@ class CatchUp:
         # The keys are (node id, incarnation) of publishers that may return.
         self._interruptions: BoundedTable[tuple[str, int], _Interruption] = BoundedTable(MAX_DISCONNECTED)
         unicast.register(CatchUpReply, self._receive_reply)
+        unicast.register(SubscriptionsDropped, self._subscribe_again)
 
     def start(self, peer: PeerSubscription, *, is_new: bool = False) -> None:
         """Catch up on all late subscriptions at a peer. Until then, the peer's confirmations are postponed.
@@ -85,6 +91,23 @@ class CatchUp:
         self._due[peer] = None
         if peer.catching_up is None:
             peer.catching_up = self._runtime.tasks.spawn(self._run(peer, is_new), "catching up with a publisher")
+
+    def _subscribe_again(self, node_id: str, _notice: SubscriptionsDropped, _body: bytes | None) -> None:
+        """Repeat the subscriptions that a publisher has dropped, and fetch what it has published meanwhile.
+
+        The feed of a group sees such a gap in its numbers. Patterns and conflating subscriptions have no numbers, so
+        they become late again. Messages that they already have are dropped as duplicates.
+        """
+        peer = self._subscriptions.peers.get(node_id)
+        if peer is None:
+            return
+        peer.postponed.clear()
+        for topic, feed in peer.feeds.items():
+            # An evicted feed can no longer recognize duplicates.
+            if topic[0] == CONFLATED or (topic[0] == PATTERN and not peer.idle_scan.has_evicted):
+                feed.is_confirmed = False
+        self._subscriptions.renew(node_id)
+        self.start(peer)
 
     def disconnected(self, peer: PeerSubscription, *, may_return: bool) -> None:
         self._due.pop(peer, None)
