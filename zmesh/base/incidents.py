@@ -257,6 +257,8 @@ class IncidentKind(enum.StrEnum):
     # Shared state
     STATE_NOT_STORED = "state_not_stored"
     """Shared state cannot be written to the disk."""
+    STATE_WRITES_LOST = "state_writes_lost"
+    """This node has no disk, and has left before a permanent node confirmed its last writes to shared state."""
     CAUSAL_WRITE_MISSING = "causal_write_missing"
     """``CAUSAL`` operations wait for a write whose writer is unreachable."""
     CAUSAL_WRITE_LOST = "causal_write_lost"

@@ -17,6 +17,7 @@ on. All of this is kept in a key directory on each machine, which ``Keystore`` o
     credentials.py         recognizes the credentials of other services in HTTP messages, and masks them
     encryption_at_rest.py  encrypts the files of a machine
     backup_file.py         the format of a backup
+    redo_files.py          the format of the redo log of shared state
     protocol/              the rules of certificates and rulings, without I/O
     crypto/                keys, signatures, handshakes and sealed data
     ca/                    the certificate authority: invitations, enrolment, revocation

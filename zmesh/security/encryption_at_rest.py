@@ -37,7 +37,8 @@ from zmesh.base.sqlite.encryption import (
 from zmesh.base.sqlite.files import connect
 from zmesh.errors import JournalError, KeystoreError, UsageError
 from zmesh.security.auditing.log import DIRECTORY, AuditFiles, LineBox
-from zmesh.security.crypto.keys import write_private
+from zmesh.security.crypto.keys import explained, write_private
+from zmesh.security.redo_files import NAMES, RecordCodec
 
 
 class EncryptedFiles(Struct, frozen=True):
@@ -74,8 +75,21 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
                 done.append(str(path))
         except (JournalError, OSError, sqlite3.Error) as error:
             remaining.append(f"{path}: {error}")
+    for path in sorted(directory.glob(f"nodes/*/{NAMES}")):
+        if _encrypt_redo_file(path, key):
+            done.append(str(path))
     AuditFiles(directory).encrypt()
     return EncryptedFiles(str(key_file(directory)), key.key_id, tuple(done), tuple(remaining))
+
+
+def _encrypt_redo_file(path: Path, key: StorageKey) -> bool:
+    """Encrypt the last writes of a killed node. Returns whether the file has any."""
+    codec = RecordCodec(key)
+    with explained("read", path):
+        content = path.read_bytes()
+    if content:
+        write_private(path, b"".join(map(codec.encode, codec.decode(content).bodies)))
+    return bool(content)
 
 
 def _load_or_create_key(directory: Path) -> StorageKey:

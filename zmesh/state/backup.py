@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -46,14 +46,17 @@ from zmesh.base.sqlite.files import (
     written_atomically,
 )
 from zmesh.base.sqlite.journal import Journal, wait_for
+from zmesh.base.system import rename
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
+from zmesh.security.redo_files import redo_files_of
 from zmesh.state.protocol.raft.messages import Configuration, EntryKind
 from zmesh.state.protocol.recovery import replay, with_counters_advanced
 from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.value_references import SnapshotPacker
+from zmesh.state.weak.disk import commit_redo_log
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
 _SCHEMAS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
@@ -85,6 +88,8 @@ def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
             f"the file {path} does not exist: the node has not stored anything, or uses another home directory"
         )
     losses: list[JournalLoss] = []
+    if kind is SHARDS_FILE:
+        commit_redo_log(path, losses.append)
     journal = Journal(path, kind, on_loss=losses.append)
     try:
         purge = partial(purge_raft_copy, starts_new_group=True) if kind is RAFT_FILE else None
@@ -216,6 +221,8 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
             with closing(connect(new)) as connection:
                 _prepare_restored_file(connection, schema)
             replaced = set_aside(path, "replaced")
+            if replaced is not None:
+                _move_redo_log(path, replaced)
         record_file_change(path, AuditEvent.BACKUP_RESTORED, str(copy))
         return replaced
     except (Unreadable, UnicodeDecodeError, sqlite3.Error) as error:
@@ -226,6 +233,13 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
         raise JournalError(f"cannot restore the backup {copy} ({error}): use another backup") from error
     except OSError as error:
         raise JournalError(f"cannot restore {copy} ({error.strerror}): check {error.filename}") from error
+
+
+def _move_redo_log(database: Path, renamed: Path) -> None:
+    """Keep a redo log with the database that it belongs to."""
+    for old, new in zip(redo_files_of(database), redo_files_of(renamed), strict=True):
+        with suppress(FileNotFoundError):
+            rename(old, new)
 
 
 def _copy_file(copy: Path, new: Path) -> None:
@@ -250,8 +264,8 @@ def _verified_schema(copy: Path, path: Path) -> Schema:
     """
     # This raises a clear error if there is no such file, or if it is a directory.
     copy.open("rb").close()
-    wal = with_suffix_added(copy, "-wal")
-    if wal.exists() and wal.stat().st_size > 0:
+    logs = (with_suffix_added(copy, "-wal"), *redo_files_of(copy))
+    if any(log.exists() and log.stat().st_size > 0 for log in logs):
         raise Unreadable("the file has a write-ahead log next to it, so it is not a complete backup")
     _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:

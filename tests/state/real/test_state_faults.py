@@ -368,22 +368,22 @@ async def test_an_only_voter_whose_disk_is_full_deletes_and_then_has_room(home: 
 
 @pytest.mark.system
 @in_loop
-async def test_waiting_for_a_full_disk_raises_an_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_refuses_writes_but_no_deletion_until_there_is_room(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         with small_disk(home, "b") as place:
             b = await mesh.node("b")
             await b.state.put("k", b"1", consistency=ConsistencyLevel.QUORUM)
             ballast = fill(place)
-            await b.state.put("k", bytes(1_000_000))
-            monkeypatch.setattr("zmesh.state.weak.store.FLUSH_S", 0.1)
-            with pytest.raises(zmesh.JournalError, match="free some space"):
-                await b.state.flushed()
-            with pytest.raises(zmesh.MinorityPartition, match="free some space"):
-                await b.state.put("other", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=1.0)
+            for size in (100_000, 1_000_000):
+                for level in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.QUORUM):
+                    with pytest.raises(zmesh.JournalError, match=r"'k' was not written .* free some space"):
+                        await b.state.put("k", bytes(size), consistency=level)
+            assert (await b.state.get("k")).data == b"1"
+            await b.state.delete("k")
+            assert await b.state.get("k") is None
             ballast.unlink()
-            monkeypatch.setattr("zmesh.state.weak.store.FLUSH_S", PATIENCE_S)
-            await b.state.flushed()
+            await b.state.put("other", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
             found = await a.state.get("other", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == b"3"

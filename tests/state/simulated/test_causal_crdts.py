@@ -112,11 +112,11 @@ async def test_causal_key_does_not_wait_for_the_disk(mesh: DirectedMesh) -> None
 
 
 @directed
-async def test_full_disk_delays_one_write_and_fails_none(mesh: DirectedMesh) -> None:
+async def test_failing_commits_delay_one_write_and_fail_none(mesh: DirectedMesh) -> None:
     node = await mesh.node("a")
     visits = node.network.state.counter("visits", consistency=CAUSAL)
     await node.call(visits.add)
-    node.host.disk.conditions.capacity_bytes = node.host.disk.used_bytes
+    node.host.disk.conditions.sync_error = 1.0
     await node.call(visits.add)
     began = mesh.now
     await node.call(visits.add)

@@ -82,10 +82,10 @@ def test_a_commit_that_failed_is_tried_again_without_another_write() -> None:
     async def scenario(simulation: Simulation) -> None:
         disk = simulation.start("n0", main).disk
         await simulation.until(lambda: events, 20.0, "the first write")
-        disk.conditions.write_error = 1.0
+        disk.conditions.sync_error = 1.0
         await asyncio.sleep(0.2)
         assert events == ["disk fails"]
-        disk.conditions.write_error = 0.0
+        disk.conditions.sync_error = 0.0
         await simulation.until(lambda: events[-1] == "flushed", 20.0, "the second write")
 
     run(scenario)
@@ -110,7 +110,7 @@ def test_a_node_can_leave_though_its_disk_takes_nothing() -> None:
     async def scenario(simulation: Simulation) -> None:
         disk = simulation.start("n0", main).disk
         await simulation.until(lambda: events, 20.0, "the first write")
-        disk.conditions.write_error = 1.0
+        disk.conditions.sync_error = 1.0
         await simulation.until(lambda: events[-1] == "told", 20.0, "it has left")
 
     run(scenario)

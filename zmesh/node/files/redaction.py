@@ -38,7 +38,7 @@ from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import SHARDS, Commit, key_of_row
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService
-from zmesh.state.weak.disk import changes_of, read_context
+from zmesh.state.weak.disk import changes_of, commit_redo_log, read_context
 from zmesh.state.weak.tables import SHARDS_FILE, Shards
 
 # How often to look for stopped nodes while a policy is in force.
@@ -325,7 +325,9 @@ class StoppedFiles:
                 _erase_unless_running(ReplicaFileStorage(files.strong))
             remaining = Forbidden(has_strong=files.strong.exists())
             if files.weak.exists():
-                with closing(Journal(files.weak, SHARDS_FILE, on_loss=partial(self._on_loss, files.weak))) as journal:
+                on_loss = partial(self._on_loss, files.weak)
+                commit_redo_log(files.weak, on_loss)
+                with closing(Journal(files.weak, SHARDS_FILE, on_loss=on_loss)) as journal:
                     shards = Shards(journal)
                     for number in range(SHARDS):
                         kept = _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()))

@@ -20,5 +20,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``access_check``: the mesh's policy for calls and messages
 - ``redaction``: keeps values that this node may not read off its disk
 - ``disk``: the interface of the disk, in a file or in memory
+- ``redo_log``: keeps this node's writes from a kill until they are committed
+- ``unconfirmed_writes``: reports the writes that a node without a disk could not hand over
 - ``tables``: the SQLite tables of ``state.sqlite``
 """

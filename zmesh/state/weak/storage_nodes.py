@@ -91,6 +91,11 @@ class StorageNodes:
             return False
         return not is_ephemeral(self._registry.certificate_of(node_id))
 
+    def has_disk(self, node_id: str) -> bool:
+        """Whether a node keeps its copies on a disk, even if it is leaving or revived."""
+        member = self._registry.table.nodes.get(node_id)
+        return member is not None and not member.record.client and not is_ephemeral(member.record.certificate)
+
     def is_any_silent(self) -> bool:
         """Whether any node is unresponsive but still a member of the mesh. Clients are ignored."""
         return any(not node.is_client for node in self._registry.nodes(NodeStatus.INACTIVE))

@@ -6,7 +6,7 @@ The keys are divided into *shards*. A shard's *context* lists all writes that th
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -93,6 +93,13 @@ class Shards:
 
     def store(self, changes: Iterable[ShardChange], done: Done[None] | None = None) -> None:
         """Store changes of any number of shards, all or none."""
+        self._writes.submit(self._task_to_store(changes), done)
+
+    def store_now(self, changes: Iterable[ShardChange]) -> None:
+        """Like ``store``, while no other write is under way. Blocks. Raises ``JournalError``."""
+        self._journal.run(self._task_to_store(changes))
+
+    def _task_to_store(self, changes: Iterable[ShardChange]) -> Callable[[sqlite3.Connection], None]:
         put: list[_Row] = []
         gone: list[tuple[bytes]] = []
         is_any_split = False
@@ -121,7 +128,7 @@ class Shards:
                 if version < _VERSION_WITH_SPLIT_SHARDS:
                     connection.execute(f"PRAGMA user_version = {_VERSION_WITH_SPLIT_SHARDS}")
 
-        self._writes.submit(write, done)
+        return write
 
     def drop(self, shard: int, context: bytes | None, done: Done[None] | None = None) -> None:
         """Delete a shard's items, and replace its context. None deletes that too.
