@@ -26,7 +26,8 @@ async def test_a_policy_ends_a_subscription_that_only_the_socket_remembers(mesh)
     await (await phone.register_agent(7, handler=lambda message: heard.append(message.payload))).join_group("news")
     chair = await hub.register_agent(1)
     await (await chair.publish("news", b"agenda")).delivered(5.0)
-    node_of(hub).agent_manager.groups.publisher.forget_peer("phone")  # as when it hears late of the phone's restart
+    # The hub forgets the subscription, as when it hears late of the phone's restart.
+    node_of(hub).agent_manager.groups.publisher.forget_peer("phone", incarnation=0)
     await hub.apply_policy(HUB, timeout_s=0.001)
     await chair.publish("news", b"secret")
     await asyncio.sleep(5.0)

@@ -129,7 +129,7 @@ async def test_a_restarted_subscriber_is_not_told_of_where_the_one_before_had_co
             await (await agent.publish("rooms.hall", payload)).sent()
             publisher.subscribed("late", topic_of("rooms.*"))
         assert {control.position for control in link.controls if control.topic == topic_of("rooms.hall")} == {2}
-        publisher.forget_peer("late")
+        publisher.forget_peer("late", incarnation=0)
         publisher.subscribed("late", topic_of("rooms.*"))
         assert {control.position for control in link.controls if control.topic == topic_of("rooms.hall")} == {3}
 
