@@ -226,28 +226,26 @@ def test_checked_write_fails_if_the_key_was_created_changed_or_deleted(api):
 
 def test_checked_write_is_refused_below_strong(api):
     for level in ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL, ConsistencyLevel.QUORUM:
-        with pytest.raises(zmesh.UsageError, match=r"STRONG.*set_policy"):
+        with pytest.raises(zmesh.UsageError, match=r"STRONG: omit it"):
             api.state.sync(new_state("plan", level), check_version=True)
     assert api.state.get("plan") is None
 
 
-def test_lost_update_is_logged_once_per_key(api, caplog):
-    def read(key):
-        return api.state.get(key, consistency=ConsistencyLevel.STRONG)
-
-    written = api.state.sync(new_state("diary"))
-    for _ in range(3):
-        api.state.sync(written)
-    for state in [read("diary")] * 3 + [new_state("diary")] * 3:
-        api.state.sync(state)
-    for key, passed_on in [("roster", copy.copy), ("copied", copy.deepcopy)] * 2:
-        api.state.sync(new_state(key))
-        for state in read(key), read(key):
-            api.state.sync(passed_on(state))
-    assert [record.args for record in caplog.records if "check_version" in record.msg] == [
-        ("roster", 1, 2),
-        ("copied", 1, 2),
-    ]
+@pytest.mark.parametrize("level", ConsistencyLevel)
+def test_second_of_two_readers_is_refused_and_the_first_keeps_writing(api, level):
+    api.state.sync(new_state("roster", level))
+    first = api.state.get("roster", consistency=level)
+    second = api.state.get("roster", consistency=level)
+    for data in (b"tea", b"milk"):
+        first.data = data
+        written = api.state.sync(first)
+    assert api.state.siblings("roster") == [written]
+    for stale in (second, copy.deepcopy(second)):
+        with pytest.raises(zmesh.ConcurrentWrites) as conflict:
+            api.state.sync(stale)
+        assert conflict.value.states == (written,)
+    api.state.put("roster", b"both", consistency=level, seen=conflict.value.states)
+    assert api.state.get("roster", consistency=level).data == b"both"
 
 
 def test_watch_reports_an_expiry(api):

@@ -91,6 +91,7 @@ class StateHost:
             runtime.timers,
             self._home_names,
             plane.links,
+            is_only_machine=home.is_alone,
             is_ephemeral=is_on_ephemeral,
         )
         self.notices = self.weak.recent

@@ -5,19 +5,19 @@ from __future__ import annotations
 import enum
 import logging
 import struct
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Final
+from collections.abc import Callable, Container, Sequence
+from typing import Final, NamedTuple
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.public import exported_from
 from zmesh.errors import ConcurrentWrites, MessageTooLarge, UsageError
 from zmesh.state.api.basis import Basis, TrackedClock, WriteKind, is_replica_id, joined_clocks
 from zmesh.state.api.codec import VALUE_BYTES
-from zmesh.state.protocol import crdt, crdt_values
+from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Shard
 from zmesh.state.weak.disk import writer_of
+from zmesh.state.weak.provisional import is_provisional
 from zmesh.state.weak.store import WeakStore
 
 logger = logging.getLogger("zmesh.state")
@@ -27,9 +27,6 @@ HEAD: Final = struct.Struct(">QBH")
 LEVELS: Final = tuple(ConsistencyLevel)
 # This bit of the level marks an *update*: the first write that is based on a read.
 IS_UPDATE: Final = 0x80
-# A value that was written because its key seemed absent has this timestamp, and so loses against any other.
-LOWEST_STAMP: Final = 1
-MAX_GUESSES: Final = 1024
 # A node remembers this many warnings about keys, so as not to repeat them.
 MAX_WARNINGS: Final = 1024
 # A key may have this many concurrent values. Further writes are refused until an agent has read them.
@@ -57,11 +54,28 @@ class KeyIsStrong(Exception):
     """Internal. A write below STRONG has found a marker, and must go to the Raft store."""
 
 
+class _Replaced(NamedTuple):
+    """The values that a write replaces: those that ``clock`` covers, or all if it is None, and those with ``dots``."""
+
+    clock: dict[str, int] | None
+    dots: Sequence[Dot]
+
+
+_EVERYTHING: Final = _Replaced(None, ())
+
+
 class Versioned:
     """Reads and writes versioned bytes in this node's copies. ``consistency.py`` builds the levels on this.
 
-    A write replaces the values that its writer has seen, and the writer's own earlier values. For example, A, B and C
-    are present. The writer has read A, and wrote B itself, so only C stays as a sibling of the new value.
+    A key without a conflict policy follows three rules:
+
+    - An overwrite replaces all values.
+    - An update does so too, but is refused if the key has a value that the writer has not read.
+    - A read returns the latest value. If that is an update, the values that it has crossed do not count as read. So
+      the next update is refused, and no reader fails.
+
+    Under a policy, a write replaces only the values that its writer has seen or written, and reads apply the policy.
+    For example, A, B and C are present. The writer has read A, and wrote B itself, so C stays as a sibling.
 
     zmesh keeps one entry per replica in a vector clock. A program may add its own, which are called *user entries*.
     """
@@ -85,6 +99,11 @@ class Versioned:
             return None
         return self._policies[max(fitting, key=len)]
 
+    def _present(self, shard: Shard, key: str) -> list[CrdtItem]:
+        return crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
     def put(
         self,
         shard: Shard,
@@ -95,82 +114,90 @@ class Versioned:
         causes: bytes = b"",
         archive: bytes = b"",
     ) -> DistributedState:
-        """Write a value in place of those that the writer has ``seen``.
+        """Write a value, and return it as stored.
 
         ``state.vector_clock`` does not count as seen. It only helps to recognize the writer's own earlier values.
 
         ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if an
-        ``update`` of a key without a policy has not seen all values, or if ``MAX_SIBLINGS`` values would stay.
+        update is outdated, or if ``MAX_SIBLINGS`` values would stay.
         """
-        key = state.state_id
-        is_update = basis.kind is WriteKind.UPDATE
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
-
-        present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
+        key = state.state_id
+        present = self._present(shard, key)
         if not is_marker(state) and any(item.value == MARKER for item in present):
             raise KeyIsStrong
-        clock = self._clock_to_replace(shard, key, basis.seen, has_siblings=len(present) > 1 and not is_marker(state))
-        node = writer_of(shard.replica_id)
-        own = []
-        if clock is not None:
-            has_policy = self._policy_of(key) is not None
-            # A state bears the agent id of its last writer, so that id cannot tell the updates of two clients apart.
-            if has_policy or not is_update or isinstance(state.vector_clock, TrackedClock):
-                own = self._earlier_writes(node, state, present)
-            kept = [item for item in present if not (crdt_values.covers(clock, item.dot) or item.dot in own)]
-            if kept and is_update and not has_policy:
-                is_read_here = isinstance(state.vector_clock, TrackedClock)
-                may_replace = partial(_may_replace_unread, shard, present, is_read_here=is_read_here)
-                self._check_update(key, clock, present, kept, may_replace)
-                own += [item.dot for item in kept]
-            elif len(kept) >= MAX_SIBLINGS:
-                # A client that keeps writing one state without an agent id has left these values itself.
-                if has_policy or state.agent_id or not state.vector_clock:
-                    raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
-                clock = None
+        replaced = self._replaced_by(shard, state, basis, present)
 
-        level = LEVELS.index(state.consistency_level) | (IS_UPDATE if is_update else 0)
+        level = LEVELS.index(state.consistency_level)
+        if basis.kind is WriteKind.UPDATE:
+            level |= IS_UPDATE
         blob = HEAD.pack(state.agent_id, level, len(causes)) + causes + state.data
         use = self._store.use_of(key)
-        is_guess = key in use.guessed_absent and not present and not is_marker(state)
-        use.guessed_absent.discard(key)
-        stamp = LOWEST_STAMP if is_guess else self._store.stamp()
+        stamp = self._store.provisional.stamp(use, (key, None), present) or self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
         # ``archive`` is the older history that does not fit into the head. It is stored in the item's unused name.
         item = crdt_values.put_versioned(
-            shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive
+            shard, key, blob, stamp, seen=replaced.clock, own=replaced.dots, expires_ms=expires_ms, name=archive
         )
         if expires_ms:
-            self._store.ttls.start(crdt.shard_of(key), key, item, expires_ms)
+            self._store.ttls.start(use.number, key, item, expires_ms)
         if isinstance(state.vector_clock, TrackedClock):
-            state.vector_clock.written[node, state.agent_id] = item.dot
+            state.vector_clock.written[writer_of(shard.replica_id), state.agent_id] = item.dot
         self._store.wrote(use, key)
         return self._state_of(key, item)
 
-    def _check_update(
-        self,
-        key: str,
-        clock: dict[str, int],
-        present: list[CrdtItem],
-        unread: list[CrdtItem],
-        may_replace: Callable[[dict[str, int], CrdtItem], bool],
-    ) -> None:
-        """Raise ``ConcurrentWrites``, unless an update that is based on ``clock`` may replace the ``unread`` values."""
-        if all(may_replace(clock, item) for item in unread):
-            if not all(map(_is_guess, unread)):
+    def put_marker(self, shard: Shard, key: str) -> None:
+        """Replace all values of a key with a marker (see ``is_marker``)."""
+        crdt_values.put_versioned(shard, key, MARKER, self._store.stamp())
+        self._store.wrote(self._store.use_of(key), key)
+
+    def _replaced_by(self, shard: Shard, state: DistributedState, basis: Basis, present: list[CrdtItem]) -> _Replaced:
+        """Return the values that a write replaces. Raises ``ConcurrentWrites`` if it is refused."""
+        key = state.state_id
+        policy = self._policy_of(key)
+        if basis.seen is None:
+            # A blind write replaces everything, except siblings that the policy keeps until a reader merges them.
+            keeps_siblings = policy is Resolution.KEEP_ALL and len(present) > 1
+            if not keeps_siblings:
+                return _EVERYTHING
+        clock = _limited_to_existing_writes(basis.seen or {}, shard)
+
+        if policy is None and basis.kind is not WriteKind.KEEP_UNSEEN:
+            self.check_update(shard, state, basis)
+            return _Replaced(clock, list(shard.items(key)))
+
+        own = self._earlier_writes(writer_of(shard.replica_id), state, present)
+        if len(_unseen(present, clock, own)) >= MAX_SIBLINGS:
+            raise ConcurrentWrites(key, tuple(self.stored(shard, key)))
+        return _Replaced(clock, own)
+
+    def check_update(self, shard: Shard, state: DistributedState, basis: Basis) -> None:
+        """Raise ``ConcurrentWrites`` if the write of ``state`` is an update, and the key has changed since its read."""
+        if basis.kind is not WriteKind.UPDATE or basis.seen is None:
+            return
+        key = state.state_id
+        present = self._present(shard, key)
+        if not present and _has_received(shard, basis.seen):
+            raise ConcurrentWrites(key, ())  # The value was deleted, or has expired.
+
+        node = writer_of(shard.replica_id)
+        # An attempt that has failed for lack of a quorum may have left its value, which the next attempt replaces.
+        unread = _unseen(present, basis.seen, _last_write_of(state, node))
+        if _may_replace_all(unread, present, basis.seen, node):
+            if not all(map(is_provisional, unread)):
                 self._warn_once(key, "an update of %r has replaced a write that this node had lost in a restart")
             return
-        latest = self._latest(key, present)
-        hidden = [item for item in present if not crdt_values.covers(latest.vector_clock, item.dot)]
-        if all(may_replace(latest.vector_clock, item) for item in hidden):
+
+        latest = self._read_without_policy(key, present)
+        if _may_replace_all(_unseen(present, latest.vector_clock), present, latest.vector_clock, node):
             raise ConcurrentWrites(key, (latest,))  # The update will succeed after another read.
         self._warn_once(
             key,
             "%r has concurrent values, and its updates are refused however often they are repeated: catch "
             "ConcurrentWrites and merge with put(..., seen=error.states), or overwrite the key with put() without seen",
         )
-        raise ConcurrentWrites(key, tuple(self._state_of(key, item) for item in present))
+        raise ConcurrentWrites(key, tuple(self.stored(shard, key)))
 
     def _warn_once(self, key: str, message: str) -> None:
         if (key, message) not in self._warnings:
@@ -179,35 +206,17 @@ class Versioned:
             self._warnings[key, message] = None
             logger.warning(message, key)
 
-    def _clock_to_replace(
-        self, shard: Shard, key: str, seen: dict[str, int] | None, *, has_siblings: bool
-    ) -> dict[str, int] | None:
-        """Return a clock that covers the values that count as seen, or None if the write replaces all values."""
-        if seen is None:
-            # A blind write replaces everything, except siblings that the policy keeps until a reader merges them.
-            keeps_siblings = self._policy_of(key) is Resolution.KEEP_ALL and has_siblings
-            return {} if keeps_siblings else None
-
-        clock = dict(seen)
-        # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
-        # write too, and mark it as replaced. So limit the entry to the writes that exist.
-        if shard.replica_id in clock:
-            clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
-        return clock
-
     def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
         """Return the dots of this writer's own earlier values, which a write of ``state`` replaces."""
-        basis = state.vector_clock
-        if isinstance(basis, TrackedClock) and not basis.is_copy:
-            # ``state`` comes from a read, so it replaces the last write that was based on the same read.
-            last = basis.written.get((node, state.agent_id))
-            return [] if last is None else [last]
+        clock = state.vector_clock
+        if isinstance(clock, TrackedClock) and not clock.is_copy:
+            return _last_write_of(state, node)
 
         # The program has built ``state`` itself, so it replaces what the same agent has written on this node.
         own = [item for item in present if self._has_same_writer(node, state, item)]
-        if basis:
+        if clock:
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
-            own = [item for item in own if _covers_other_nodes_writes(basis, item, node)]
+            own = [item for item in own if _covers_other_nodes_writes(clock, item, node)]
         return [item.dot for item in own]
 
     def _has_same_writer(self, node: str, state: DistributedState, item: CrdtItem) -> bool:
@@ -217,28 +226,38 @@ class Versioned:
         is_identified = bool(state.agent_id) or _is_later_by_user_entries(state.vector_clock, item)
         return is_identified and self._state_of(state.state_id, item).agent_id == state.agent_id
 
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def stored(self, shard: Shard, key: str) -> list[DistributedState]:
+        """All concurrent values, the latest last, for zmesh's own use."""
+        return [self._state_of(key, item) for item in self._present(shard, key)]
+
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
-        """All concurrent values, the latest last."""
-        return [self._state_of(key, item) for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())]
+        """Read all concurrent values for a user, the latest last."""
+        return [self._state_of(key, item) for item in self._read(shard, key)]
+
+    def _read(self, shard: Shard, key: str) -> list[CrdtItem]:
+        """Return a key's values for a user, who may write a default if there is none."""
+        present = self._present(shard, key)
+        if not present:
+            self._store.provisional.record_absent(self._store.use_of(key), (key, None))
+        return present
 
     def get(self, shard: Shard, key: str) -> DistributedState | None:
         """Read a value by the key's policy, and store it if it was merged. Raises ``ConcurrentWrites``."""
-        present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
-        found = [self._state_of(key, item) for item in present]
-        if not found:
-            use = self._store.use_of(key)
-            if not use.synchronised.is_set() and len(use.guessed_absent) < MAX_GUESSES:
-                use.guessed_absent.add(key)
+        present = self._read(shard, key)
+        if not present:
             return None
-        latest = found[-1]
-        if len(found) == 1:
-            return latest
+        if len(present) == 1:
+            return self._state_of(key, present[0])
+        found = [self._state_of(key, item) for item in present]
         for state in found:
             if is_marker(state):
                 return state
         policy = self._policy_of(key)
         if policy is None:
-            return self._latest(key, present)
+            return self._read_without_policy(key, present)
+        latest = found[-1]
         if policy is Resolution.LAST_WRITER:
             # The read has decided the conflict, so a write that is based on it must replace the losers too.
             latest.vector_clock.update(joined_clocks(found))
@@ -253,16 +272,15 @@ class Versioned:
         )
         return self.put(shard, merged, Basis(seen=joined_clocks(found)))
 
-    def _latest(self, key: str, present: list[CrdtItem]) -> DistributedState:
-        """The result of a read without a policy.
-
-        An overwrite was meant to replace the other values, so its clock covers them. An update was not, so they stay
-        unread, and the next update is refused.
-        """
-        latest = self._state_of(key, present[-1])
-        if not _is_update(present[-1]):
-            latest.vector_clock.update(crdt_values.clock_of(present))
-        return latest
+    def _read_without_policy(self, key: str, present: list[CrdtItem]) -> DistributedState:
+        """Return the latest value, with a clock that also covers the values that count as read with it."""
+        *earlier, latest = present
+        state = self._state_of(key, latest)
+        if not _is_update(latest):
+            # An overwrite was meant to replace the earlier values. A provisional update only seems to be earlier.
+            overwritten = [item for item in earlier if not (is_provisional(item) and _is_update(item))]
+            state.vector_clock.update(crdt_values.clock_of([latest, *overwritten]))
+        return state
 
     def markers(self, shard: Shard, key: str) -> list[Dot]:
         """The dots of the key's markers (see ``is_marker``)."""
@@ -275,7 +293,7 @@ class Versioned:
     def causes_of(self, shard: Shard, key: str) -> list[bytes]:
         """The encoded causal histories of a key's values."""
         found = []
-        for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms()):
+        for item in self._present(shard, key):
             if isinstance(item.value, bytes) and len(item.value) >= HEAD.size:
                 _, _, size = HEAD.unpack_from(item.value)
                 found.append(item.value[HEAD.size : HEAD.size + size])
@@ -283,7 +301,7 @@ class Versioned:
 
     def archives_of(self, shard: Shard, key: str) -> list[bytes]:
         """The older parts of those histories that are too long for a value's head."""
-        return [item.name for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms()) if item.name]
+        return [item.name for item in self._present(shard, key) if item.name]
 
     def _state_of(self, key: str, item: CrdtItem) -> DistributedState:
         blob = item.value if isinstance(item.value, bytes) else b""
@@ -312,29 +330,51 @@ def _is_update(item: CrdtItem) -> bool:
     return isinstance(blob, bytes) and len(blob) >= HEAD.size and bool(HEAD.unpack_from(blob)[1] & IS_UPDATE)
 
 
-def _is_guess(item: CrdtItem) -> bool:
-    return item.stamp == LOWEST_STAMP and not _is_update(item)
+def _unseen(present: list[CrdtItem], clock: dict[str, int], own: Container[Dot] = ()) -> list[CrdtItem]:
+    """The values that a writer has neither read nor written."""
+    return [item for item in present if not crdt_values.covers(clock, item.dot) and item.dot not in own]
 
 
-def _may_replace_unread(
-    shard: Shard, present: list[CrdtItem], clock: dict[str, int], item: CrdtItem, *, is_read_here: bool
-) -> bool:
-    """Whether an update that is based on ``clock`` may replace ``item``, although it has not read it.
+def _last_write_of(state: DistributedState, node: str) -> list[Dot]:
+    """The last write that was based on the same read as ``state``, if there is one."""
+    clock = state.vector_clock
+    if isinstance(clock, TrackedClock) and (node, state.agent_id) in clock.written:
+        return [clock.written[node, state.agent_id]]
+    return []
 
-    A guess loses against any value. And a node does not conflict with itself: one that has restarted without its
-    copy has a new replica id, and may have continued from an older value. Its values from before and after the
-    restart replace each other, unless that would drop another node's write.
+
+def _has_received(shard: Shard, clock: dict[str, int]) -> bool:
+    """Whether a copy has had all writes of a clock. It may be behind the node on which the state was read."""
+    return all(counter <= shard.context.last_of(name) for name, counter in clock.items() if is_replica_id(name))
+
+
+def _limited_to_existing_writes(seen: dict[str, int], shard: Shard) -> dict[str, int]:
+    """Undo a program's increase of this node's entry, with which the new write would mark itself as replaced."""
+    if seen.get(shard.replica_id, 0) > shard.last_counter:
+        return seen | {shard.replica_id: shard.last_counter}
+    return seen
+
+
+def _may_replace_all(unread: list[CrdtItem], present: list[CrdtItem], clock: dict[str, int], node: str) -> bool:
+    """Whether an update on ``node`` that is based on ``clock`` may replace the values that it has not read."""
+    return all(_is_beaten_default(item, present) or _is_split_by_restart(item, present, clock, node) for item in unread)
+
+
+def _is_beaten_default(item: CrdtItem, present: list[CrdtItem]) -> bool:
+    """Whether a value was written only because its key seemed absent, and has lost against the real one."""
+    return is_provisional(item) and not _is_update(item) and item is not present[-1]
+
+
+def _is_split_by_restart(item: CrdtItem, present: list[CrdtItem], clock: dict[str, int], node: str) -> bool:
+    """Whether ``node`` has written both ``item`` and the value that was read, on either side of a restart.
+
+    A node that restarts without its copy has a new replica id, and may continue from an older value. The only writer of
+    a key must not conflict with itself for that. So one branch replaces the other, unless that holds a peer's write.
     """
-    if _is_guess(item):
-        return True
-    node = writer_of(shard.replica_id)
     if writer_of(item.dot.replica_id) != node or not _covers_other_nodes_writes(clock, item, node):
         return False
-    # A client's read, or a restored one, may itself be older than the restart, and ``item`` an ordinary later write.
-    if is_read_here and item.dot.replica_id != shard.replica_id:
-        return True
-    read = [each.dot.replica_id for each in present if crdt_values.covers(clock, each.dot)]
-    return any(replica_id != item.dot.replica_id and writer_of(replica_id) == node for replica_id in read)
+    ids_read = [each.dot.replica_id for each in present if crdt_values.covers(clock, each.dot)]
+    return any(writer_of(replica_id) == node and replica_id != item.dot.replica_id for replica_id in ids_read)
 
 
 def _covers_other_nodes_writes(clock: dict[str, int], item: CrdtItem, node: str) -> bool:

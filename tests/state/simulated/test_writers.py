@@ -1,4 +1,4 @@
-"""Which writes of versioned bytes replace each other, and which conflict."""
+"""Which writes of versioned bytes replace each other, and which stay as siblings under a conflict policy."""
 
 from __future__ import annotations
 
@@ -77,6 +77,7 @@ async def test_each_of_two_writers_keeps_its_last_value(mesh: SimulatedMesh, riv
 @simulated
 async def test_separate_reads_and_anonymous_puts_conflict(mesh: SimulatedMesh) -> None:
     a = await mesh.node("a")
+    a.state.set_policy("", zmesh.Resolution.KEEP_ALL)
     await a.state.put("pose", b"", agent_id=7)
     first = await read(a)
     second = await read(a)
@@ -93,6 +94,7 @@ async def test_separate_reads_and_anonymous_puts_conflict(mesh: SimulatedMesh) -
 @simulated
 async def test_a_key_with_the_most_conflicts_accepts_writes_that_replace_one(mesh: SimulatedMesh) -> None:
     a = await mesh.node("a")
+    a.state.set_policy("", zmesh.Resolution.KEEP_ALL)
     base = await a.state.put("pose", b"")
     for agent_id in (*range(1, 65), 64):
         await a.sync_state(replace(base, agent_id=agent_id))
@@ -119,11 +121,13 @@ async def test_a_writer_does_not_replace_a_merge_that_it_has_not_seen(mesh: Simu
 @simulated
 async def test_a_sync_replaces_one_that_was_interrupted_after_its_write(mesh: SimulatedMesh) -> None:
     a, _ = await mesh.pair()
-    state = await a.state.put("pose", b"", consistency=ConsistencyLevel.QUORUM)
+    await a.state.put("pose", b"", consistency=ConsistencyLevel.QUORUM)
+    state = await read(a, ConsistencyLevel.QUORUM)
     syncing = asyncio.ensure_future(a.sync_state(replace(state, data=b"1")))
     while (await read(a)).data != b"1":  # noqa: ASYNC110 - a watch would report it too late
         await asyncio.sleep(0.00001)
     assert syncing.cancel()
+    await asyncio.wait([syncing])
     await a.sync_state(replace(state, data=b"2"))
     assert await values(a) == [b"2"]
 
@@ -134,7 +138,6 @@ async def test_a_saved_state_replaces_what_its_agent_wrote_before_a_restart(mesh
     state = await a.call(a.network.state.put, "pose", b"", agent_id=7)
     assert zmesh.unpack(zmesh.pack(state), DistributedState) == state
     saved = pickle.dumps(state)
-    assert b"ReadClock" not in saved
     for data in (b"1", b"2", b"3"):
         await a.call(a.network.sync_state, replace(pickle.loads(saved), data=data))  # noqa: S301 - made here
         assert await a.call(values, a.network) == [data]
@@ -147,6 +150,8 @@ async def test_write_after_a_read_replaces_the_losers_of_a_conflict(
     mesh: SimulatedMesh, level: ConsistencyLevel
 ) -> None:
     a, b = await mesh.pair()
+    for node in (a, b):
+        node.state.set_policy("", zmesh.Resolution.LAST_WRITER)
     await b.state.put("pose", b"", consistency=level)
     await asyncio.sleep(1)
     for number in range(4):
@@ -175,33 +180,6 @@ async def test_checked_writers_lose_no_update(mesh: SimulatedMesh) -> None:
 
     await asyncio.gather(*map(add_one, [a, b] * 10))
     assert (await read(a, ConsistencyLevel.STRONG)).data == b"20"
-
-
-@simulated
-async def test_plain_read_of_a_strong_key_warns_once(mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture) -> None:
-    a, _ = await mesh.pair()
-    await a.state.put("both", b"")
-    for _ in range(2):
-        await a.state.strong("typed").put(b"")
-        for key in "pose", "both", "deleted":
-            await a.state.put(key, b"", consistency=ConsistencyLevel.STRONG)
-        await a.state.strong("deleted").delete()
-        await a.state.get("deleted", consistency=ConsistencyLevel.STRONG)
-        for key in "pose", "typed", "both", "absent":
-            await a.state.get(key)
-    assert [record.args for record in caplog.records if "Level.STRONG" in record.msg] == [("pose",), ("typed",)]
-
-
-@simulated
-async def test_only_the_latest_strong_keys_are_remembered(
-    mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
-) -> None:
-    a, _ = await mesh.pair()
-    for keys in ["first"], ["second"], map(str, range(1023)):
-        await asyncio.gather(*(a.state.strong(key).put(b"") for key in keys))
-    for key in "first", "second":
-        await a.state.get(key)
-    assert [record.args for record in caplog.records if "Level.STRONG" in record.msg] == [("second",)]
 
 
 @pytest.mark.parametrize("level", ConsistencyLevel)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from zmesh.base.model import DistributedState
+from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.state.protocol.causal_context import Dot
 
 # The only entry that zmesh sets in the vector clock of a STRONG value: the revision of its last write.
@@ -114,7 +114,10 @@ def based_on(seen: Sequence[DistributedState] | None) -> Iterator[Basis]:
 
 
 def _comes_from_zmesh(state: DistributedState) -> bool:
-    return any(name == REVISION or is_replica_id(name) for name in state.vector_clock)
+    """Whether zmesh has returned a state's clock, which may have been copied or serialized since."""
+    clock = state.vector_clock
+    has_revision = state.consistency_level is ConsistencyLevel.STRONG and REVISION in clock
+    return isinstance(clock, TrackedClock) or has_revision or any(map(is_replica_id, clock))
 
 
 def is_replica_id(name: str) -> bool:
