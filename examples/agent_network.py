@@ -30,11 +30,10 @@ async def main() -> None:
             print("agent", agent.agent_id, "got", message.payload)
 
         await beta.sync_state(zmesh.DistributedState(state_id="translation", agent_id=2, data=b"bonjour"))
-        async for key in alpha.state.watch("translation"):
-            state = await alpha.state.get(key)
-            if state is not None:
-                print("agent", state.agent_id, "stored", state.data)
-                break
+        await worker.send(1, b"translated")
+        await anext(planner)  # The receiver of a message reads what its sender has written.
+        if state := await alpha.state.get("translation"):
+            print("agent", state.agent_id, "stored", state.data)
     finally:
         await beta.leave_network()
         await alpha.leave_network()

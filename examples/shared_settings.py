@@ -33,9 +33,9 @@ def watch() -> None:
 
 def raise_rate(amount: int) -> None:
     """Change one field. The lock keeps two scripts from overwriting each other's changes."""
-    with mesh.coordinator.lock("limits") as lock:
+    with mesh.coordinator.lock("limits"):
         current = limits.get() or Limits()
-        limits.put(replace(current, rate=current.rate + amount), fence=lock.fence)
+        limits.put(replace(current, rate=current.rate + amount))
 
 
 if __name__ == "__main__":
