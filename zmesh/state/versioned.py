@@ -8,9 +8,11 @@ import struct
 from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.public import exported_from
-from zmesh.errors import ConcurrentWrites, MessageTooLarge, UsageError
+from zmesh.errors import ConcurrentWrites, JournalError, LockLost, MessageTooLarge, UsageError
 from zmesh.state.api.basis import Basis, TrackedClock, WriteKind, is_replica_id, joined_clocks
 from zmesh.state.api.codec import VALUE_BYTES
 from zmesh.state.protocol import crdt_values
@@ -264,13 +266,20 @@ class Versioned:
             return latest
         if isinstance(policy, Resolution):
             raise ConcurrentWrites(key, tuple(found))
-        data = policy(found)
+        return self._merge(shard, found, policy)
+
+    def _merge(self, shard: Shard, found: list[DistributedState], merge: Merge) -> DistributedState:
+        """Merge concurrent values, and store the result if this node may write."""
+        latest = found[-1]
+        data = merge(found)
         if not isinstance(data, bytes):
-            raise UsageError(f"the merge function of {key!r} must return bytes, not {type(data).__name__}")
-        merged = DistributedState(
-            state_id=key, agent_id=latest.agent_id, data=data, consistency_level=latest.consistency_level
-        )
-        return self.put(shard, merged, Basis(seen=joined_clocks(found)))
+            raise UsageError(f"the merge function of {latest.state_id!r} must return bytes, not {type(data).__name__}")
+        try:
+            return self.put(shard, replace(latest, data=data, vector_clock={}), Basis(seen=joined_clocks(found)))
+        except (JournalError, LockLost):
+            # A full disk or a lost lock stops writes, but no read. The next read merges again.
+            latest.vector_clock.update(joined_clocks(found))
+            return replace(latest, data=data)
 
     def _read_without_policy(self, key: str, present: list[CrdtItem]) -> DistributedState:
         """Return the latest value, with a clock that also covers the values that count as read with it."""
