@@ -156,6 +156,21 @@ async def test_update_replaces_what_a_later_overwrite_has_crossed(mesh: Simulate
 
 
 @directed
+async def test_merging_read_succeeds_on_a_full_disk(mesh: DirectedMesh) -> None:
+    node = await mesh.node("a")
+    state = node.network.state
+    state.set_policy("roster", lambda states: b" ".join(each.data for each in states))
+    for data in (b"ada", b"bob"):
+        await node.call(state.put, "roster", data, seen=[])
+    await node.call(state.flushed)
+    node.host.disk.conditions.capacity_bytes = node.host.disk.used_bytes
+    with pytest.raises(zmesh.JournalError):
+        await node.call(state.put, "other", bytes(100_000))
+    assert (await node.call(read, node.network)).data == b"ada bob"
+    assert len(await node.call(state.siblings, "roster")) == 2
+
+
+@directed
 async def test_only_writer_does_not_conflict_with_what_it_lost_in_a_restart(
     mesh: DirectedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
