@@ -18,11 +18,12 @@ from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.api.codec import CodecFactory
 from zmesh.state.causal_history import CausalAnnouncer, CausalPast
-from zmesh.state.channel import Channel
+from zmesh.state.channel import Channel, Service
 from zmesh.state.consistency import Causal, Eventual, Level, Quorum, Strong
 from zmesh.state.home_names import HomeNames
 from zmesh.state.local_state import LocalState
 from zmesh.state.lost_writes import LostWrites
+from zmesh.state.notices import Notices
 from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.state import State
 from zmesh.state.storage import StateHome
@@ -50,6 +51,7 @@ class StateHost:
         registry: Registry,
         home: StateHome,
         config: NetworkConfig,
+        notices: Notices,
         link_to: Callable[[str], Link],
         announce: Announce,
         initial_sync: InitialSync,
@@ -67,7 +69,9 @@ class StateHost:
         self._runtime = runtime
         self._announce = announce
         self._may_hold_replicas = not (config.client or is_on_ephemeral)
-        self.channel = Channel(runtime, plane.dispatcher, link_to)
+        self.channel = Channel(plane.links, link_to)
+        self.notices = notices
+        self.channel.listen(Service.NOTICES, notices.receive)
         self._home_names = HomeNames(home.machine if home.has_authority() else None, registry.table, runtime.access)
         self.strong = self._make_strong(registry, home, config, announce, initial_sync)
         # The node announces this role in the Raft store while it runs no replica: a possible founder, or none.
@@ -90,17 +94,16 @@ class StateHost:
             runtime.access,
             runtime.timers,
             self._home_names,
-            plane.links,
+            notices,
             is_only_machine=home.is_alone,
             is_ephemeral=is_on_ephemeral,
         )
-        self.notices = self.weak.recent
         self._is_in_full_epoch = False
         self.weak.replicator.on_placement.append(self._announce_epoch)
         # ``past`` has the CAUSAL writes that this node has seen, and the announcer sends it ahead of messages.
         # ``LostWrites`` watches those of them that have not reached this node's copies.
         self.past = CausalPast()
-        announcer = CausalAnnouncer(self.past, self.channel, plane.links, self.weak.access_check, self.weak.recent)
+        announcer = CausalAnnouncer(self.past, self.channel, plane.links, self.weak.access_check)
         forget_after_s = config.effective_timings.forget_after_s
         self._lost_writes = LostWrites(runtime, registry, self.weak, self.past, announcer, forget_after_s)
         versioned = Versioned(self.weak)
@@ -114,8 +117,7 @@ class StateHost:
         self.state = State(self.backend, codec_for)
         plane.links.on_disconnected.append(self.strong.disconnected)
         plane.links.on_renewed.append(self.channel.session_renewed)
-        plane.links.on_link += self.strong.session_began, announcer.update, self.weak.recent.link_began
-        plane.links.on_renewed.append(self.weak.recent.link_began)
+        plane.links.on_link += self.strong.session_began, announcer.link_began
 
     def _announce_epoch(self) -> None:
         """Announce in this node's record whether it is one of the few nodes that store the shards of a large mesh.

@@ -2,7 +2,7 @@
 
 Importing its modules takes a sixth of a program's start time, and most short programs never use them. So a client node,
 which serves nothing, starts without them. It loads them when its program uses shared state, when a peer sends it a
-record of shared state, or at the latest after ``DELAY_S``. This module must not import the stores.
+record for the stores, or at the latest after ``DELAY_S``. This module must not import the stores.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from zmesh.base.process.threads import in_thread
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
-from zmesh.state.channel import Channel
+from zmesh.state.channel import Channel, Service
+from zmesh.state.notices import Notices
 
 # Shared state starts after this delay even if it is unused. A node that keeps running must track the Raft voters, so
 # that it can tell later whether it is in a minority partition.
@@ -30,10 +31,11 @@ def load_state() -> None:
 
 
 class LazyStart:
-    """Calls ``begin`` when a peer sends a record of shared state, or after ``DELAY_S``."""
+    """Calls ``begin`` when a peer sends a record for the stores, or after ``DELAY_S``."""
 
-    def __init__(self, plane: DataPlane, begin: Callable[[], Channel]) -> None:
+    def __init__(self, plane: DataPlane, notices: Notices, begin: Callable[[], Channel]) -> None:
         """``begin`` starts the stores if necessary, and returns their channel, which handles all further records."""
+        self._notices = notices
         self._begin = begin
         plane.dispatcher.register(self._receive, Kind.STATE)
         self._dispatcher = plane.dispatcher
@@ -46,7 +48,11 @@ class LazyStart:
         self._begin()
 
     def _receive(self, outbox: Outbox, group: RecordGroup, credit_bytes: int, credit_window: object) -> int:
-        return self._begin().receive(outbox, group, credit_bytes, credit_window)
+        if not all(payload and payload[0] == Service.NOTICES for payload in group.payloads):
+            return self._begin().receive(outbox, group, credit_bytes, credit_window)
+        for payload in group.payloads:
+            self._notices.receive(outbox.origin.node_id, payload[1:])
+        return 0
 
     def close(self) -> None:
         """Cancel the start, because the node leaves."""

@@ -136,7 +136,7 @@ class Versioned:
             level |= IS_UPDATE
         blob = HEAD.pack(state.agent_id, level, len(causes)) + causes + state.data
         use = self._store.use_of(key)
-        stamp = self._store.provisional.stamp(use, (key, None), present) or self._store.stamp()
+        stamp = self._store.provisional.stamp(use, (key, None), present) or self._store.stamp(use, key)
         expires_ms = self._store.expiry(ttl_s)
         # ``archive`` is the older history that does not fit into the head. It is stored in the item's unused name.
         item = crdt_values.put_versioned(

@@ -49,6 +49,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.socket_waits import SenderLag
 
 HIGH: Final = int(MessagePriority.HIGH)
+CRITICAL: Final = int(MessagePriority.CRITICAL)
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
 # buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
 MAX_PINNED_BUNDLES: Final = 3
@@ -366,7 +367,9 @@ def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     number = frame.first
     urgent = 0
     for record_group in frame.record_groups:
-        if record_group.priority >= HIGH and record_group.kind in OVERTAKING_KINDS:
+        # A preamble stays ahead of the urgent messages that follow it.
+        is_preamble = record_group.priority == CRITICAL and record_group.kind is Kind.STATE
+        if is_preamble or (record_group.priority >= HIGH and record_group.kind in OVERTAKING_KINDS):
             numbered.insert(urgent, (record_group, number))
             urgent += 1
         else:

@@ -448,7 +448,9 @@ def _wrong_version(version: int) -> ProtocolViolation:
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
         raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
-    must_have_records = frame.first != 0 and not frame.flags & FLAG_PROBE
+    # In a probe, and in a frame with only repairs, ``first`` refers to earlier records.
+    has_only_repairs = frame.repairs is not None and not frame.record_groups
+    must_have_records = frame.first != 0 and not (frame.flags & FLAG_PROBE or has_only_repairs)
     if bool(frame.record_groups) != must_have_records:
         raise ProtocolViolation(
             "malformed_frame",

@@ -1,0 +1,98 @@
+"""The messages about notices of recent writes, and their stored form (docs/spec/12-shared-state.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, TypeAlias
+from zlib import crc32
+
+from msgspec import Meta, MsgspecError, Struct, msgpack
+
+from zmesh.base.limits import MAX_NUMBER
+from zmesh.errors import ProtocolViolation
+from zmesh.state.protocol.causal_context import MAX_REPLICA_ID_CHARS, ReplicaId, WriteCounter
+
+# A notice counts for this long after its write, which has then either been replicated, or is cut off with its writer.
+NOTICE_MS: Final = 30_000
+
+# These two values of ``Notice.key_hash`` name no key.
+ANY_KEY: Final = 0  # The notice stands for all writes of its writer to the shard, up to its counter.
+REFERRAL: Final = 1  # The notice's node knows further notices for the shard, and sends them on request.
+
+_Shard: TypeAlias = Annotated[int, Meta(ge=0, le=255)]
+_Number: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+
+
+def hash_key(key: str) -> int:
+    """The hash by which a notice names a key. A collision only makes a read wait for the write of another key."""
+    return max(crc32(key.encode()), REFERRAL + 1)
+
+
+class Notice(Struct, array_like=True, frozen=True, gc=False):
+    """A writer's latest write to a key."""
+
+    shard: _Shard
+    key_hash: Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
+    counter: WriteCounter
+    # The time for which the notice still counts. It is relative, so that clocks need not agree.
+    life_ms: Annotated[int, Meta(ge=0, le=NOTICE_MS)]
+
+
+class WriterNotices(Struct, array_like=True, gc=False):
+    """The notices of one writer."""
+
+    # The node that has made the writes. A replica id may be named after another one, because clients reuse ids.
+    node: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
+    replica_id: ReplicaId
+    stamp: _Number  # None of the writes has a later hybrid timestamp.
+    notices: list[Notice]
+
+
+class AnnounceWrites(Struct, array_like=True, tag=0, gc=False):
+    """The writes that precede the sender's following records."""
+
+    writers: list[WriterNotices]
+
+
+class FollowReferral(Struct, array_like=True, frozen=True, tag=1, gc=False):
+    """Asks for all notices of a shard. ``counter`` is that of the referral."""
+
+    shard: _Shard
+    counter: WriteCounter
+
+
+class ReferralAnswered(Struct, array_like=True, frozen=True, tag=2, gc=False):
+    """Follows the notices that a ``FollowReferral`` with the same fields has asked for."""
+
+    shard: _Shard
+    counter: WriteCounter
+
+
+NoticeMessage: TypeAlias = AnnounceWrites | FollowReferral | ReferralAnswered
+
+
+class StoredNotices(Struct, array_like=True, gc=False):
+    """The notices in the record of a lock or a job."""
+
+    stored_ms: _Number  # The lives of the notices count from this time, by the wall clock of the storing node.
+    writers: list[WriterNotices]
+
+
+encode_notices: Final = msgpack.Encoder().encode
+_message_decoder: Final[msgpack.Decoder[NoticeMessage]] = msgpack.Decoder(NoticeMessage)
+_stored_decoder: Final = msgpack.Decoder(StoredNotices)
+
+
+def decode_notice_message(data: bytes) -> NoticeMessage:
+    """Raises ``ProtocolViolation``."""
+    try:
+        return _message_decoder.decode(data)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_state", f"received malformed notices of writes: {error}") from None
+
+
+def decode_stored_notices(data: bytes) -> StoredNotices:
+    """Raises ``ProtocolViolation``."""
+    try:
+        return _stored_decoder.decode(data)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_state", f"a record has malformed notices of writes: {error}") from None
