@@ -10,6 +10,9 @@ and is acknowledged when two nodes have fsynced it. Set TMPDIR to measure anothe
 - ``strong-write/1``: the latency of one write at a time.
 - ``leader-killed``: the write outage after the leader is killed, over 200 kills.
 - ``counter``: increments of a CRDT counter per second.
+- ``burst/add``, ``burst/put``, ``burst/keys``, ``burst/fields``: the CPU time of all nodes per write, in bursts of 1,000
+  additions to a counter, puts of one key, puts of different keys, or fields of a map. ``burst/large-put`` and
+  ``burst/large-keys`` write 1 MiB, in bursts of 20. ``--against`` compares these cases too.
 - ``change``: the time until a change to a CRDT reaches all three nodes.
 - ``apart``: the traffic and the time to resynchronize two nodes when 10 of 100,000 keys differ.
 - ``memory/strong``, ``memory/weak``: one node's memory per 100-byte key, in the Raft store and outside it.
@@ -186,6 +189,8 @@ GOALS = (
     Goal(KILLED, "p50_s", "", at_most=0.3),
     Goal(KILLED, "p99_s", "", at_most=0.8),
     Goal(COUNTER, "requests_per_second", "", at_least=200_000),
+    Goal("burst/add", "times_the_other", "", at_most=2.5),
+    Goal("burst/put", "times_the_other", "", at_most=1.5),
     Goal(CHANGE, "p99_us", "", at_most=20_000),
     Goal(APART, "kib_exchanged", "", at_most=64),
     Goal(APART, "synchronised_s", "", at_most=1),
@@ -316,6 +321,17 @@ ZMESH_ONLY: dict[str, tuple[Measure, Job]] = {
 }
 
 
+# Each job's ``in_flight`` is the number of writes in a burst.
+BURSTS = {
+    "burst/add": Job("state_nodes.write_bursts", 100_000, 0, 0, 1000, pattern="add"),
+    "burst/put": Job("state_nodes.write_bursts", 10_000, PAYLOAD_BYTES, 0, 1000, pattern="put"),
+    "burst/keys": Job("state_nodes.write_bursts", 5000, PAYLOAD_BYTES, 0, 1000, pattern="keys"),
+    "burst/fields": Job("state_nodes.write_bursts", 10_000, PAYLOAD_BYTES, 0, 1000, pattern="fields"),
+    "burst/large-put": Job("state_nodes.write_bursts", 200, 1 << 20, 0, 20, pattern="put"),
+    "burst/large-keys": Job("state_nodes.write_bursts", 60, 1 << 20, 0, 20, pattern="keys"),
+}
+
+
 def scaled(job: Job, scale: float) -> Job:
     """Return a copy of ``job`` with its operation counts multiplied by ``scale``."""
     least = job.in_flight
@@ -332,7 +348,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
         "where the Raft store's clients run (default: leader, and also outside with --rival etcd)",
     )
     parser.add_argument(
-        "--against", type=runner.checkout, metavar="DIRECTORY", help="compare Raft writes with this checkout"
+        "--against", type=runner.checkout, metavar="DIRECTORY", help="compare the CPU time of writes with this checkout"
     )
     parser.add_argument("--profile", action="store_true", help="only print a CPU profile of Raft writes")
     return parser.parse_args(argv)
@@ -353,6 +369,10 @@ def main(argv: list[str]) -> int:
     for case, (measure, job) in ZMESH_ONLY.items():
         runs = {loop: partial(measure, scaled(replace(job, loop=loop), options.scale)) for loop in loops}
         results.measure(case, [Contender("zmesh", f"{job.pattern or 'defaults'},{each}", runs[each]) for each in loops])
+    for case, job in BURSTS.items():
+        measure = partial(measure_against, options.against, "cpu_us_per_request", measure_zmesh)
+        runs = {loop: partial(measure, scaled(replace(job, loop=loop), options.scale)) for loop in loops}
+        results.measure(case, [Contender("zmesh", each, runs[each]) for each in loops])
     return results.finish()
 
 

@@ -26,6 +26,8 @@ VOTERS = 3
 # The benchmark's clients run on the Raft leader, on a follower, or outside the Raft group. ``Job.pattern`` says which.
 PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"
 POLL_S = 0.02
+# The nodes get this long to agree on the replicas, so that a measurement of writes does not include that work.
+SETTLE_S = 3.0
 # A voter counts as ready if it has fewer uncommitted Raft log entries than this.
 MAX_UNCOMMITTED = 100
 
@@ -330,6 +332,35 @@ async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
 
 
 # -- memory ------------------------------------------------------------------------------------------------------------
+
+
+@node
+async def write_bursts(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Make bursts of the writes that ``job.pattern`` names on the first node, while the other nodes replicate them."""
+    state = network.state
+    value = os.urandom(job.size)
+    counter = state.counter(SHARED_KEY)
+    fields = state.map(SHARED_KEY)
+    writes: dict[str, Callable[[int], Awaitable[object]]] = {
+        "add": lambda _number: counter.add(),
+        "put": lambda _number: state.put(SHARED_KEY, value),
+        "keys": lambda number: state.put(f"{KEYS}{number}", value),
+        "fields": lambda number: fields.set(str(number), value),
+    }
+    write = writes[job.pattern]
+    await _until_nodes(network, VOTERS)
+    if job.number == 0:
+        for number in range(job.in_flight):
+            await write(number)
+        await asyncio.sleep(SETTLE_S)
+    channel.tell(hosts_clients=job.number == 0)
+    await channel.wait_async()
+    for _ in range((job.count + job.warmup) // job.in_flight):
+        for number in range(job.in_flight):
+            await write(number)
+        await state.flushed()
+        await asyncio.sleep(POLL_S)
+    channel.tell()
 
 
 @node
