@@ -63,7 +63,7 @@ def files_with(text: bytes, database: Path) -> list[str]:
     return [file.name for file in database.parent.iterdir() if text in file.read_bytes()]
 
 
-@pytest.mark.parametrize("cut_bytes", [1, 20, 68])
+@pytest.mark.parametrize("cut_bytes", [1, 20, 60])
 def test_torn_record_hides_no_later_write(database: Path, cut_bytes: int) -> None:
     write_without_commit(database, "a", "b")
     log_of(database).write_bytes(log_of(database).read_bytes()[:-cut_bytes])
