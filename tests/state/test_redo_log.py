@@ -16,7 +16,7 @@ from zmesh.node.files.restore import restore_machine
 from zmesh.security.keystore import Keystore
 from zmesh.security.redo_files import redo_files_of
 from zmesh.state.protocol.causal_context import CausalContext, Dot
-from zmesh.state.protocol.crdt import ItemKind, Shard
+from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, ItemKind, Shard
 from zmesh.state.weak.disk import FileDisk
 from zmesh.state.weak.redo_log import LoggedWrite
 
@@ -98,14 +98,13 @@ def test_committed_record_is_not_repeated(database: Path) -> None:
     assert keys_in(database) == []
 
 
-def test_replay_does_not_claim_the_writes_that_a_rollback_has_taken(database: Path) -> None:
+@pytest.mark.parametrize(("gap", "is_closed"), [(1, True), (1000, True), (DOTS_SKIPPED_AFTER_ROLLBACK, False)])
+def test_replay_closes_the_gap_of_a_power_cut_but_not_of_a_rollback(database: Path, gap: int, is_closed: bool) -> None:
     with opened(database) as disk:
-        forgotten = Dot(disk.replica_id, 1)
-        skipping = Dot(disk.replica_id, 2**20)
-        disk.redo.append(LoggedWrite(0, "a", skipping, None, ()))
+        disk.redo.append(LoggedWrite(0, "a", Dot(disk.replica_id, gap + 1), None, ()))
     with opened(database) as disk:
-        assert not disk.shards[0].context.covers(forgotten)
-        assert disk.shards[0].last_counter == skipping.counter
+        assert disk.shards[0].context.covers(Dot(disk.replica_id, 1)) == is_closed
+        assert disk.shards[0].last_counter == gap + 1
 
 
 def test_backup_of_the_store_has_the_log_and_its_restore_replaces_the_log(database: Path, tmp_path: Path) -> None:
