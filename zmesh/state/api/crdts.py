@@ -1,9 +1,9 @@
 """The values that agents share: counters, flags, registers, sets and maps.
 
 They are CRDTs: any node may write them at any time, and all copies converge. When the ``await`` of a write returns, the
-write is visible on this node. Some milliseconds later it is on the node's disk, and is then sent to the other nodes. A
-write does not wait for them, so all of this also works in a minority partition and on a single node. Each class says
-how concurrent writes are resolved. ``ttl_s`` is how long a write lasts; None means forever.
+write is visible on this node, and survives a kill. A full disk raises ``JournalError`` instead. A write does not wait
+for other nodes, so all of this also works in a minority partition and on a single node. Each class says how concurrent
+writes are resolved. ``ttl_s`` is how long a write lasts; None means forever.
 """
 
 from __future__ import annotations
