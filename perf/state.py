@@ -10,8 +10,8 @@ and is acknowledged when two nodes have fsynced it. Set TMPDIR to measure anothe
 - ``strong-write/1``: the latency of one write at a time.
 - ``leader-killed``: the write outage after the leader is killed, over 200 kills.
 - ``counter``: increments of a CRDT counter per second.
-- ``burst/add``, ``burst/put``, ``burst/keys``, ``burst/fields``: the CPU time of all nodes per write, in bursts of 1,000
-  additions to a counter, puts of one key, puts of different keys, or fields of a map. ``burst/large-put`` and
+- ``burst/add``, ``burst/put``, ``burst/keys``, ``burst/fields``: the CPU time of all nodes per write, in bursts of
+  1,000 additions to a counter, puts of one key, puts of different keys, or fields of a map. ``burst/large-put`` and
   ``burst/large-keys`` write 1 MiB, in bursts of 20. ``--against`` compares these cases too.
 - ``change``: the time until a change to a CRDT reaches all three nodes.
 - ``apart``: the traffic and the time to resynchronize two nodes when 10 of 100,000 keys differ.

@@ -51,7 +51,7 @@ class RecordCodec:
         return _HEAD.pack(len(body), crc32(body, is_encrypted), is_encrypted) + body
 
     def decode(self, content: bytes) -> IntactRecords:
-        bodies = []
+        bodies: list[bytes] = []
         offset = 0
         while offset + _HEAD.size <= len(content):
             length, checksum, is_encrypted = _HEAD.unpack_from(content, offset)
