@@ -12,9 +12,9 @@ the default settings, unless ``ZMESH_*`` variables override them.
 
 ``--directories 1000`` instead measures a start beside the directories of old jobs, and beside unused state:
 
-- ``spent/N``: N directories whose state was handed over, and ``spent journals/N`` with empty journals too. The case
+- ``spent/N``: N directories whose state was merged, and ``spent journals/N`` with empty journals too. The case
   ``no directories`` is the same program without them.
-- ``killed/N``: a fiftieth and a twentieth as many, which must all be revived. ``killed/N again`` is the next start.
+- ``killed/N``: a fiftieth and a twentieth as many, which must all be merged. ``killed/N again`` is the next start.
 - ``stateless``: a program that uses no state, beside 40 MB of it. ``stateless alone`` has an empty home.
 
 ``--stopped`` measures instead what a machine's stopped nodes cost, with a program that increments a counter:
@@ -166,7 +166,7 @@ async def main(count):
 
 zmesh.run(main(int(sys.argv[1])))
 """
-# Each job gets the files of the first node, and names the previous job as the holder of its state.
+# Each job gets the files of the first node, and is marked as merged by that node.
 OLD_JOBS = """
 import json, pathlib, shutil, sys, time, zmesh
 from zmesh.security.keystore import Keystore
@@ -176,19 +176,18 @@ async def main(count, kind):
         await network.state.counter("visits").add()
         if kind == "spent journals":
             await network.dead_letters()  # This creates the journal.
-        holder = network.node_id
+        first = network.node_id
         keystore = Keystore(network.config.home, network.config.mesh_name)
-    files = list(keystore.state_files()[holder].weak.parent.glob("*.sqlite"))
+    files = list(keystore.state_files()[first].weak.parent.glob("*.sqlite"))
     for number in range(count):
         claim = keystore.claim(f"job-{number}", client=False, now_ms=time.time_ns() // 10**6)
         directory = claim.journal.parent
         for path in files:
             shutil.copy(path, directory)
         if kind != "killed":
-            holders = directory / "holders.json"
-            holders.touch(0o600)
-            holders.write_text(json.dumps({"incarnation": claim.incarnation, "holders": [[holder]]}))
-        holder = claim.identity.node_id
+            mark = directory / "merged.json"
+            mark.touch(0o600)
+            mark.write_text(json.dumps({"incarnation": claim.incarnation, "merged_by": first}))
         claim.release()
     print(count)
 

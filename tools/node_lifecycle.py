@@ -43,12 +43,12 @@ _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
 
 async def recover_machine_state(network: AgentNetwork) -> None:
-    """Take over the state of the machine's stopped nodes, although nobody may need it yet."""
+    """Take over the state of the machine's stopped nodes, before workers or clients need it."""
     from zmesh.node.network import node_of
 
     reviver = node_of(network).reviver
     if reviver is not None:
-        await reviver.first_reads.recover_now()
+        await reviver.first_reads.wait_until_shared(expects_peers=True)
 
 
 @contextlib.asynccontextmanager

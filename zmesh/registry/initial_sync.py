@@ -28,8 +28,6 @@ MAX_POLL_INTERVAL_S: Final = 0.5
 # A caller waits at most this long for a *reload*, in which a supervisor replaces all its workers. The limit is needed
 # because the workers' startup code may hang.
 MAX_RELOAD_S: Final = 30.0
-# First reads wait this long for each next revival by a node that has deferred them. Its event loop may be blocked.
-DEFERRED_STATE_S: Final = 30.0
 # A starting node holds published events for its own subscribers for this long. The wait needs a limit, because the
 # startup code may itself be the publisher.
 SUBSCRIBERS_STARTUP_S: Final = 5.0
@@ -98,8 +96,6 @@ class InitialSync:
         self._publishing = asyncio.Lock()
         # A supervisor sets this while its first workers are starting.
         self.awaits_workers = False
-        # First reads have waited in vain for the deferred state of these processes, each a name and an incarnation.
-        self._overdue_state: set[tuple[str, int]] = set()
         self.expected_records = ExpectedRecords(registry, clock, least_wait_s)
 
     # -- the progress of the sync --------------------------------------------------------------------------------------
@@ -256,33 +252,6 @@ class InitialSync:
         """Wait until this node's first workers have subscribed, or the deadline for that has passed."""
         async with self._publishing:
             await self._wait(lambda: not self.awaits_workers, self._subscribers_due - self._clock())
-
-    def is_state_deferred(self) -> bool:
-        """Whether a node, possibly this one, has yet to revive the stopped nodes whose state it did not need alone."""
-        return bool(self._deferring_processes())
-
-    async def wait_for_deferred_state(self) -> bool:
-        """Wait while ``is_state_deferred``. Returns False at the timeout, after which those nodes no longer count.
-
-        Each revived node that appears restarts the timeout once, because a machine can have any number of them.
-        """
-        seen: set[str] = set()
-
-        def newly_revived() -> set[str]:
-            return {name for name, node in self._registry.table.nodes.items() if node.record.is_revived} - seen
-
-        while True:
-            seen.update(newly_revived())
-            await self._wait(lambda: not self.is_state_deferred() or bool(newly_revived()), DEFERRED_STATE_S)
-            if not (self.is_state_deferred() and newly_revived()):
-                break
-        overdue = self._deferring_processes()
-        self._overdue_state |= overdue
-        return not overdue
-
-    def _deferring_processes(self) -> set[tuple[str, int]]:
-        records = self._registry.records_up()
-        return {(each.node_id, each.incarnation) for each in records if each.has_deferred_state} - self._overdue_state
 
     def _is_reloading(self) -> bool:
         """Whether a reload is in progress that this node should wait for.

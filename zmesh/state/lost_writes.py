@@ -35,6 +35,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.causal_history import CausalAnnouncer, CausalPast
 from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import MAX_SUM, Count, ItemKind, Shard, shard_of
@@ -133,8 +134,9 @@ class LostWrites:
     """Watches the writes that are in the causal history, but not in this node's copies.
 
     A node that misses a write tells the shard's replicas and the writer. A running writer with a disk knows whether it
-    has the write, so it decides by itself. For all other writers, a replica decides. The decision is a ``LossRecord``
-    in the shard, which is replicated like any value. It deletes nothing: a write that does return is still merged.
+    has the write, so it decides by itself. For a stopped one, a sibling decides once its file is merged. For all other
+    writers, a replica decides. The decision is a ``LossRecord`` in the shard, which is replicated like any value. It
+    deletes nothing: a write that does return is still merged.
     """
 
     def __init__(
@@ -149,6 +151,7 @@ class LostWrites:
         self._own = runtime.node_id
         self._clock = runtime.clock
         self._incidents = runtime.incidents
+        self._table = registry.table
         self._members = registry.table.nodes
         self._store = store
         # The causal history has a *version vector* for each shard: the highest counter seen, by replica id.
@@ -197,11 +200,11 @@ class LostWrites:
         return self._own_writes_in_doubt(number, seen)
 
     def _own_writes_in_doubt(self, number: int, seen: Mapping[str, int]) -> dict[str, int]:
-        """This node's announced writes that a crash may have undone, judged without a whole copy of the shard."""
+        """The announced writes of this node and its merged siblings that a crash may have undone."""
         # The state machine of the replication protocol is None while the store is closed.
         protocol = self._store.replicator.machine
         last_write = protocol.last_dot(number) if protocol is not None else None
-        own_writes = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
+        own_writes = {replica_id: counter for replica_id, counter in seen.items() if self._speaks_for(replica_id)}
         # If the node's write counter has reached the announced one, no crash has undone writes under that replica id.
         if last_write is not None and own_writes.get(last_write.replica_id, 0) <= last_write.counter:
             own_writes.pop(last_write.replica_id, None)
@@ -210,6 +213,12 @@ class LostWrites:
     def _is_own(self, replica_id: str) -> bool:
         """Whether only this node has written under an id. Nodes without a disk pass their ids on."""
         return writer_of(replica_id) == self._own and _has_disk(self._members[self._own].record)
+
+    def _speaks_for(self, replica_id: str) -> bool:
+        """Whether the writer is this node, or a stopped one whose file is merged."""
+        writer = writer_of(replica_id)
+        is_merged = writer in self._store.merged_nodes and not self._store.shard_map.nodes.is_up(writer)
+        return is_merged or self._is_own(replica_id)
 
     def _update_awaited(self, number: int) -> list[Dot]:
         """Update a shard's awaited writes, and return the late ones. A shard that lacks none is no longer watched.
@@ -293,13 +302,23 @@ class LostWrites:
             return
         for dot in due:
             writes[dot.replica_id].remind_at = self._clock() + OVERDUE_S
-        for node in self._holders(number, due):
+        for node in dict.fromkeys(chain(self._holders(number, due), *map(self._siblings_of_absent_writer, due))):
             self._announcer.send(node, {number: {dot.replica_id: dot.counter for dot in due}})
+
+    def _siblings_of_absent_writer(self, dot: Dot) -> list[str]:
+        is_up = self._store.shard_map.nodes.is_up
+        writer = writer_of(dot.replica_id)
+        if is_up(writer):
+            return []
+        siblings = filter(is_up, self._table.nodes_named(machine_of(writer)))
+        return [node for node in siblings if node != self._own and self._members[node].record.revives_siblings]
 
     def _may_give_up(self, number: int, replica_id: str) -> bool:
         """Whether this node gives up a write if none of the nodes that are up has it."""
         if self._is_own(replica_id):
             return self._may_give_up_own_write(number, replica_id)
+        if self._speaks_for(replica_id):
+            return not self._absences.absent_replicas(number)
 
         # Only a replica decides about another node's write, and only if no node can return with that write.
         copy = self._store.copies.get(number)
@@ -329,8 +348,8 @@ class LostWrites:
             _skip_to(shard, last)
         if store.access_check.may_replicate(self._own):
             shard.put(key, ItemKind.MAP, dot.replica_id.encode(), msgspec.msgpack.encode(record), store.stamp())
-        elif self._is_own(dot.replica_id) and not self._absences.absent_replicas(number) and last <= MAX_SKIPPED:
-            # The policy does not let this node write the record, but every node may declare its own writes removed.
+        elif self._speaks_for(dot.replica_id) and not self._absences.absent_replicas(number) and last <= MAX_SKIPPED:
+            # The policy does not let this node write the record, but a machine may declare its own writes removed.
             shard.join_context(CausalContext({dot.replica_id: last}))
         store.wrote(store.uses[number], key)
         store.replicator.wake_waiters()
@@ -399,7 +418,7 @@ class _Absences:
             # out where the shard would be if the absent nodes were up too.
             replicas_by_shard = replicas_in((*shard_map.candidates, *absent.values()))
             replica_groups = [replicas_by_shard[number]]
-        return [node for node in chain(*replica_groups) if node in absent]
+        return [node for node in chain(*replica_groups) if node in absent and node not in self._store.merged_nodes]
 
     def _absent_nodes_with_disks(self) -> dict[str, PlacementCandidate]:
         """Return the nodes that are down and may return with their disks, by name."""

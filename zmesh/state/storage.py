@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import operator
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from zmesh.base.sqlite.files import JournalLoss
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import StateFiles
 
 # The stores are loaded only on first use (see ``zmesh/state/lazy_start.py``).
 if TYPE_CHECKING:
+    from zmesh.state.protocol.crdt import Shard
     from zmesh.state.strong.disk import ReplicaStorage
     from zmesh.state.weak.disk import ShardsStorage
 
-# For each shard of which a node has data, the other nodes that have all that data. Equal entries appear only once.
-Holders = tuple[tuple[str, ...], ...]
+
+class StoredState(NamedTuple):
+    """The contents of a stopped node's weak store."""
+
+    # The node's last run has left these contents.
+    incarnation: int
+    shards: Mapping[int, Shard]
+    # Opening the file has found and repaired this damage, so its own node will not see it.
+    losses: list[JournalLoss]
 
 
 class StateStorage(NamedTuple):
@@ -30,6 +40,13 @@ class StateStorage(NamedTuple):
         from zmesh.state.weak.disk import StoredShards
 
         return cls(StoredShards(files.weak), ReplicaFileStorage(files.strong))
+
+    def read_weak(self, node_id: str, incarnation: int) -> StoredState:
+        """Load the weak store of a stopped node, which must not start meanwhile. Blocks. Raises ``JournalError``."""
+        losses: list[JournalLoss] = []
+        disk = self.weak.open(node_id, operator.call, losses.append)
+        disk.close()
+        return StoredState(incarnation, disk.shards, losses)
 
 
 class VoterMemory(NamedTuple):

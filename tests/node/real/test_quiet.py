@@ -2,17 +2,13 @@
 
 import asyncio
 import logging
-import threading
 
 import pytest
 
 import zmesh
-from tests.node.real.test_stopped_nodes import strand
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.backoff import Backoff
-from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.security.keystore import Keystore
-from zmesh.state.weak.store import WeakStore
 from zmesh.tools.framework.options import join_beside_local_nodes
 
 
@@ -49,40 +45,10 @@ async def test_a_program_runs_alone_after_it_had_a_peer(home, tmp_path, caplog, 
 async def test_a_revived_node_remembers_no_peer(home):
     for name in ("planner", "reporter"):
         async with zmesh.AgentNetwork(config(home, name)) as program:
-            visits = program.state.counter("visits")
-            await visits.add()
-            count = await visits.value()
-    assert count == 2
+            earlier = await program.state.get("owner", consistency=zmesh.ConsistencyLevel.QUORUM)
+            await program.state.put("owner", name.encode(), consistency=zmesh.ConsistencyLevel.QUORUM)
+    assert earlier.data == b"planner"
     assert Keystore(home, "default").remembered() == ()
-
-
-@in_loop
-async def test_the_last_node_stops_while_a_client_revives_another(home, tmp_path, monkeypatch, caplog):
-    hand_over = WeakStore.hand_over_to_all
-    has_begun = threading.Event()
-    outcomes = []
-
-    async def hand_over_when_alone(store):
-        has_begun.set()
-        await until(lambda: not store.shard_map.nodes.is_up("lamp"), "the lamp has left")
-        outcomes.append(await hand_over(store))
-        return outcomes[-1]
-
-    async with Mesh(tmp_path / "lamp") as mesh:
-        lamp = await mesh.node("lamp")
-        async with zmesh.AgentNetwork(config(home, "desk", join=lamp.invite())):
-            await lamp.leave_network()
-        await strand(home)
-        await lamp.join_network()
-        monkeypatch.setattr(WeakStore, "hand_over_to_all", hand_over_when_alone)
-        async with zmesh.AgentNetwork(config(home, None, client=True, bootstrap=lamp.info().addresses)) as client:
-            reading = asyncio.create_task(client.state.get("plan"))
-            await until(has_begun.is_set, "the client has revived a node")
-            await lamp.leave_network()
-            await until(lambda: outcomes, "the hand-over has ended")
-            await cancel_and_wait([reading])
-    assert not all(outcomes[0])
-    assert warnings_in(caplog) == []
 
 
 @in_loop

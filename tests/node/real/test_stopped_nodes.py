@@ -1,4 +1,4 @@
-"""Revivals with real directories, locks and threads."""
+"""Merges and revivals with real directories, locks and threads."""
 
 import asyncio
 import json
@@ -24,6 +24,16 @@ from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import NameUse
 from zmesh.tools.node_lifecycle import recover_machine_state
 
+POLICY = """
+[reporters]
+nodes = ["reporter"]
+may.do = "everything"
+
+[planners]
+nodes = ["planner"]
+may.write = ["%s"]
+"""
+
 
 def directory(home, name):
     return Keystore(home, "default").node_store.path(name)
@@ -46,13 +56,26 @@ async def strand(home):
 
 
 @asynccontextmanager
-async def during_revival(home):
-    """Yield a mesh in which the second node is revived. Without its list of holders, it stays like a killed one."""
-    name = await strand(home)
-    (directory(home, name) / "holders.json").unlink()
-    async with Mesh(home) as mesh:
-        await read(await mesh.node(None))
-        yield mesh, name
+async def revival_of(name, network):
+    """Keep a stopped node running until its name is recalled. Yields the task that ends then."""
+    revival = Revival(name, network.config.with_changes(node_id=name), has_journal=True)
+
+    async def revive():
+        while not await node_of(network).home.machine.revive(revival):
+            pass
+
+    running = asyncio.ensure_future(revive())
+    try:
+        await until(lambda: revival.has_met_peers, "the node runs")
+        yield running
+    finally:
+        revival.must_stop = True
+        await asyncio.wait_for(running, PATIENCE_S)
+
+
+def merged_by(home, name):
+    path = directory(home, name) / "merged.json"
+    return json.loads(path.read_text())["merged_by"] if path.exists() else None
 
 
 def failures(network):
@@ -82,7 +105,8 @@ async def test_next_program_has_the_data_of_the_one_that_ended_last(home, is_enc
 
 @in_loop
 async def test_program_gets_a_revived_name_while_the_reviving_loop_is_blocked(home):
-    async with during_revival(home) as (mesh, name):
+    name = await strand(home)
+    async with Mesh(home) as mesh, revival_of(name, await mesh.node(None)):
         keystore = Keystore(home, "default")
         assert [node.node_id for node in keystore.running()] == [mesh.nodes[0].node_id]
         claim = keystore.claim(None, client=False, now_ms=now_ms())  # This call blocks the loop.
@@ -131,17 +155,7 @@ async def test_backup_and_dead_letters_reach_the_files_of_a_revived_node(home, t
         network = await mesh.node(None)
         await read(network)
         node = node_of(network)
-        await until(lambda: node.registry.table.is_gone(name), "the first revival has ended")
-        # This revival lasts until its name is recalled.
-        revival = Revival(name, network.config.with_changes(node_id=name), has_journal=True)
-
-        async def revive():
-            while not await node.home.machine.revive(revival):
-                pass
-
-        running = asyncio.ensure_future(revive())
-        try:
-            await until(lambda: revival.has_handed_over, "the node runs")
+        async with revival_of(name, network) as running:
             assert Keystore(home, "default").node_store.borrowers() == {name: os.getpid()}
             target = tmp_path_factory.mktemp("backups") / "machine.backup"
             made = await asyncio.to_thread(back_up_machine, home, "default", target, PATIENCE_S)
@@ -149,13 +163,11 @@ async def test_backup_and_dead_letters_reach_the_files_of_a_revived_node(home, t
             results, unreached = await node.letters.ask("list", "", [], PATIENCE_S)
             assert ([result.detail for result in results], unreached) == (["", ""], [])
             await asyncio.wait_for(running, PATIENCE_S)
-        finally:
-            revival.must_stop = True
 
 
 @pytest.mark.parametrize("file", ["identity.msgpack", "incarnation", "messages.sqlite"])
 @in_loop
-async def test_damaged_directory_is_reported_kept_and_tried_again(home, file, caplog):
+async def test_damaged_directory_is_reported_kept_and_tried_again(home, file):
     name = await strand(home)
     path = directory(home, name) / file
     intact = path.read_bytes()
@@ -164,7 +176,7 @@ async def test_damaged_directory_is_reported_kept_and_tried_again(home, file, ca
         network = await mesh.node(None)
         await read(network)
         receiver = await network.register_agent(9)
-        assert "has not handed over" not in caplog.text, "the start has waited for the damaged node"
+        await until(lambda: failures(network), "the damage is reported")
         (problem,) = failures(network)
         assert (problem.source, str(path) in problem.reason) == (name, True)
         assert path.read_bytes() == b"damaged" * 1000
@@ -186,11 +198,11 @@ async def test_damaged_state_file_is_reported_and_kept(home):
     assert b"damaged" * 1000 in [path.read_bytes() for path in directory(home, name).glob("state.sqlite*")]
 
 
-@pytest.mark.parametrize("content", [b"", b"\xff{", b'{"incarnation": 1, "holders": []}'])
+@pytest.mark.parametrize("content", [b"", b"\xff{", b'{"incarnation": 1, "merged_by": "desk"}'])
 @in_loop
-async def test_damaged_or_outdated_list_of_holders_is_not_believed(home, content):
+async def test_damaged_or_outdated_mark_is_not_believed(home, content):
     name = await strand(home)
-    (directory(home, name) / "holders.json").write_bytes(content)
+    (directory(home, name) / "merged.json").write_bytes(content.replace(b"desk", name.partition("/")[0].encode()))
     async with Mesh(home) as mesh:
         assert await read(await mesh.node(None)) == b"done"
 
@@ -201,8 +213,8 @@ def copy_directory(home, source, name):
     claim.release()
     for path in directory(home, source).glob("*.sqlite"):
         shutil.copy(path, directory(home, name))
-    holders = {"incarnation": claim.incarnation, "holders": [[source]]}
-    write_private(directory(home, name) / "holders.json", json.dumps(holders).encode())
+    mark = {"incarnation": claim.incarnation, "merged_by": source}
+    write_private(directory(home, name) / "merged.json", json.dumps(mark).encode())
 
 
 @pytest.mark.parametrize("jobs", [3, 30])
@@ -219,19 +231,22 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
         await billing.topic("orders", str).subscribe(queue="billing", durable=True)
     incarnations = {path: path.read_text() for path in home.glob("*/nodes/job-*/incarnation")}
 
-    # The journal with the group comes last. With many journals, the disk is so slow that the start can wait for none.
+    # The journal with the group comes last. With many journals, the disk is so slow that the start cannot wait for all.
     summarize = KeystoreMachine.summarize_journal
     has_joined = threading.Event()
+    summarized = []
 
     def summarize_slowly(machine, name, **options):
         if jobs > MAX_NAMED_JOURNALS:
-            assert has_joined.wait(PATIENCE_S)
+            has_joined.wait(PATIENCE_S / jobs)
+        summarized.append(name)
         return summarize(machine, name, **options)
 
     monkeypatch.setattr(KeystoreMachine, "summarize_journal", summarize_slowly)
     async with Mesh(home) as mesh:
         network = await mesh.node("indexer")
         assert await read(network) == b"done"
+        assert len(summarized) <= MAX_NAMED_JOURNALS
         has_joined.set()
         await network.topic("orders", str).publish("tea", durable=True)
         orders = await network.topic("orders", str).subscribe(queue="billing", durable=True)
@@ -260,15 +275,13 @@ async def test_running_nodes_are_listed_again_after_an_announcement(home, monkey
 
 
 @in_loop
-async def test_zmesh_node_revives_although_it_uses_no_state_and_has_no_peer(home):
+async def test_zmesh_node_merges_although_it_uses_no_state_and_has_no_peer(home):
     name = await strand(home)
-    incarnation = directory(home, name) / "incarnation"
-    stopped_at = incarnation.read_text()
     async with Mesh(home) as mesh:
         network = await mesh.node(None)
-        assert incarnation.read_text() == stopped_at
+        assert merged_by(home, name) is None
         await recover_machine_state(network)
-        assert json.loads((directory(home, name) / "holders.json").read_text())["holders"] == [[network.node_id]]
+        assert merged_by(home, name) == network.node_id
 
 
 @in_loop
@@ -279,26 +292,35 @@ async def test_names_without_a_prefix_share_their_state_within_a_home(home):
         assert await read(await mesh.node("reporter")) == b"done"
 
 
-@pytest.mark.parametrize("reader_name", ["lamp", "shed"])
+@pytest.mark.parametrize(("writable", "expected"), [("plan", [b"done", None]), (">", [b"done", b"done"])])
 @in_loop
-async def test_revoked_node_stays_stopped(home, tmp_path_factory, reader_name):
+async def test_other_name_passes_on_only_the_writes_that_the_policy_allows(home, writable, expected):
+    async with Mesh(home) as mesh:
+        planner = await mesh.node("planner")
+        for key in ("plan", "budget"):
+            await planner.state.put(key, b"done")
+    async with Mesh(home) as mesh:
+        await (await mesh.node("reporter")).apply_policy(POLICY % writable)
+    async with Mesh(home) as mesh:
+        reporter = await mesh.node("reporter")
+        assert [await read(reporter, key) for key in ("plan", "budget")] == expected
+
+
+@in_loop
+async def test_state_of_a_revoked_node_is_not_merged(home, tmp_path_factory):
     other_home = tmp_path_factory.mktemp("lamp") / "home"
     async with Mesh(home) as first, Mesh(other_home) as second:
         desk = await first.node("desk")
-        for name in ("shed", "lamp"):
-            await second.node(name, join=desk.invite())
-        writer = await second.node("lamp/2")
-        await desk.registry.wait_for_nodes(4, PATIENCE_S)
-        await writer.state.put("plan", b"done")
-        await writer.leave_network()
+        shed = await second.node("shed", join=desk.invite())
+        await (await second.node("lamp", join=desk.invite())).leave_network()
         await desk.revoke("lamp")
-        await until(lambda: Keystore(other_home, "default").is_revoked("lamp/2"), "the home knows the revocation")
-    stopped = directory(other_home, "lamp/2")
-    (stopped / "holders.json").unlink()
-    incarnation = (stopped / "incarnation").read_text()
+        await until(lambda: Keystore(other_home, "default").is_revoked("lamp"), "the home knows the revocation")
+        await shed.leave_network()
+        await desk.state.put("plan", b"done")
+    shutil.copy(directory(home, "desk") / "state.sqlite", directory(other_home, "lamp"))
     async with Mesh(other_home) as mesh:
-        assert failures(await mesh.node(reader_name)) == []
-    assert (stopped / "incarnation").read_text() == incarnation
+        shed = await mesh.node("shed")
+        assert (await read(shed), failures(shed)) == (None, [])
 
 
 @pytest.mark.parametrize("clients", [1, 2])
@@ -319,6 +341,11 @@ async def test_clients_without_a_local_node_read_the_state_of_their_machine(home
         for reader in readers:
             await reader.join_network(desk.info().addresses)
         assert await asyncio.gather(*map(read, readers)) == [b"done"] * clients
+        await until(lambda: merged_by(other_home, "lamp"), "the next client need not merge")
+
+    # A client has no file, so its mark does not spare a node the merge.
+    async with Mesh(other_home) as mesh:
+        assert await read(await mesh.node("lamp/reader")) == b"done"
 
 
 @pytest.mark.parametrize("fault", ["damaged", "of an earlier process", "not writable"])

@@ -9,6 +9,7 @@ import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
+from zmesh.node.revival.reviver import MAX_RUNS
 from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
 from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.replicator import Replicator
@@ -73,7 +74,7 @@ async def test_first_read_has_the_write_of_the_program_that_ended_last(mesh, lev
 
 @pytest.mark.parametrize("slowness_s", [0, 0.002])
 @directed
-async def test_start_waits_for_all_state_of_a_killed_program(mesh, slowness_s):
+async def test_first_reads_have_all_state_of_a_killed_program(mesh, slowness_s):
     desk = SimulatedMachine(mesh, "desk")
     writer = await start(mesh, desk, "desk/writer")
     keys = [f"page-{number}" for number in range(20)]
@@ -81,9 +82,8 @@ async def test_start_waits_for_all_state_of_a_killed_program(mesh, slowness_s):
         await writer.put(key, bytes(50_000))
     await asyncio.sleep(1)
     writer.host.kill()
-    writer.host.slow_down(slowness_s)
     reader = await start(mesh, desk)
-    writer.host.pause()
+    reader.host.slow_down(slowness_s)
     assert [key for key in keys if await reader.get(key)] == keys
 
 
@@ -96,20 +96,6 @@ async def test_stopped_node_without_state_opens_no_store(mesh):
     successor = await start(mesh, desk)
     await asyncio.sleep(3)
     assert not node_of(successor.network).state_host.weak.is_stored
-
-
-@pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, QUORUM])
-@directed
-async def test_stranded_node_is_revived_only_once(mesh, level):
-    desk = SimulatedMachine(mesh, "desk")
-    await strand(mesh, desk, level)
-    for _ in range(3):
-        reader = await start(mesh, desk)
-        assert await reader.get("plan", level) == b"done"
-        await asyncio.sleep(1.5)
-        assert desk.revived_by == {}
-        await reader.stop()
-    assert revived(desk) == ["desk/2"]
 
 
 @directed
@@ -228,7 +214,7 @@ async def test_client_that_waits_for_a_node_gets_no_old_value(mesh):
     await client.start(client=True)
     reading = asyncio.ensure_future(client.get("plan"))
     await asyncio.sleep(3)
-    desk.hosts["desk/2"].slow_down(0.05)
+    desk.hosts["desk"].slow_down(0.02)
     await start(mesh, desk)
     assert await reading == b"done"
 
@@ -327,38 +313,41 @@ async def test_revived_node_shows_in_no_list_or_watch(mesh, was_listed):
     desk = SimulatedMachine(mesh, "desk")
     lamp = SimulatedMachine(mesh, "lamp")
     watcher = await start(mesh, lamp) if was_listed else None
-    planner = await start(mesh, desk, "desk/planner")
-    await planner.put("plan", b"done")
+    sender = await start(mesh, desk, "desk/worker-2")
+    await sender.call(sender.network.send, 9, b"order", durable=True)
     await asyncio.sleep(2)
-    planner.host.kill()
-    await asyncio.sleep(8)
+    sender.host.kill()
+    await asyncio.sleep(40)  # Its agent is listed until the resume window ends.
     watcher = watcher or await start(mesh, lamp)
     registry = watcher.network.registry
     events = []
 
     async def watch():
         async for event in registry.watch():
-            if event.node.node_id == "desk/planner":
+            if event.node.node_id == "desk/worker-2":
                 events.append(event.kind)
 
     def listed():
-        return [node for node in registry.nodes() if node.node_id == "desk/planner"]
+        return [node for node in registry.nodes() if node.node_id == "desk/worker-2"]
 
     watcher.call(watch)
     await asyncio.sleep(0.1)
     events.clear()
     before = listed()
     assert [node.status for node in before] == [NodeStatus.DISCONNECTED] * was_listed
+    # The receiver's disk is full, so the revived sender stays.
+    watcher.host.disk.conditions.capacity_bytes = 0
+    await watcher.agent(9)
     await start(mesh, desk)
     await asyncio.sleep(2)
-    assert registry.is_alive("desk/planner")
+    assert registry.is_alive("desk/worker-2")
     assert (listed(), events) == (before, [])
     with pytest.raises(zmesh.RequestTimeout):
         await watcher.call(registry.wait_for_nodes, 3, 0.1)
 
     # The program gets its name at once, and is shown again.
     began = mesh.now
-    await start(mesh, desk, "desk/planner")
+    await start(mesh, desk, "desk/worker-2")
     assert mesh.now - began < 1
     await asyncio.sleep(2)
     assert [node.status for node in listed()] == [NodeStatus.ACTIVE]
@@ -409,7 +398,7 @@ async def test_backlog_is_loaded_only_when_its_receiver_is_present(mesh):
     sender.host.kill()
     receiver = await start(mesh, desk)
     await receiver.get("plan")
-    assert [revival.has_journal for revival in desk.revivals] == [False]
+    assert desk.revivals == []
     received = []
     await receiver.agent(9, handler=lambda message: received.append(message.payload))
     await asyncio.sleep(2)
@@ -436,7 +425,7 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
 @pytest.mark.parametrize("recall_ms", range(0, 300, 40))
 @pytest.mark.parametrize("programs", [2, 3])
 @directed
-async def test_first_reads_wait_for_a_program_that_interrupts_the_revival_of_its_name(mesh, programs, recall_ms):
+async def test_first_reads_wait_for_a_program_that_takes_its_name_during_the_merges(mesh, programs, recall_ms):
     desk = SimulatedMachine(mesh, "desk")
     *others, last = [await start(mesh, desk) for _ in range(programs)]
     await last.put("plan", b"open")
@@ -452,9 +441,6 @@ async def test_first_reads_wait_for_a_program_that_interrupts_the_revival_of_its
     async def take_name_slowly():
         await asyncio.sleep(recall_ms / 1000)
         desk.recalled.add(last.name)
-        # A node that is recalled while it joins says no goodbye, and has no holders.
-        last.host.kill()
-        desk.holders[last.name] = last.host.incarnation, ((),)
         await asyncio.sleep(0.5)
         desk.recalled.remove(last.name)
         return await start_and_read()
@@ -464,7 +450,7 @@ async def test_first_reads_wait_for_a_program_that_interrupts_the_revival_of_its
 
 
 @directed
-async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read_only_once(mesh, caplog):
+async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read_only_once(mesh):
     desk = SimulatedMachine(mesh, "desk")
     writer = await start(mesh, desk, "desk/writer")
     suspended = await start(mesh, desk, "desk/busy")
@@ -477,23 +463,11 @@ async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read
     assert 3 <= mesh.now - began < 3.5
     assert await program.get("plan") == b"done"
     assert mesh.now - began < SLOW_PEER_TIMEOUT_S + 2
-    assert "has not handed over" not in caplog.text
     suspended.host.kill()
 
 
 @directed
-async def test_revival_that_hangs_delays_a_start_by_thirty_seconds_and_is_logged(mesh, caplog):
-    desk = SimulatedMachine(mesh, "desk")
-    await strand(mesh, desk)
-    desk.hosts["desk/2"].slow_down(1000)
-    began = mesh.now
-    await start(mesh, desk)
-    assert 30 <= mesh.now - began < 31
-    assert "the stopped node desk/2 has not handed over its state yet" in caplog.text
-
-
-@directed
-async def test_state_of_a_killed_program_returns_after_its_resume_window(mesh):
+async def test_state_of_a_killed_program_does_not_wait_for_its_resume_window(mesh):
     desk = SimulatedMachine(mesh, "desk")
     reader = await start(mesh, desk)
     writer = await start(mesh, desk)
@@ -504,10 +478,8 @@ async def test_state_of_a_killed_program_returns_after_its_resume_window(mesh):
         await writer.put("plan", b"done")
         await asyncio.sleep(8)
         writer.host.kill()
-        await asyncio.sleep(15)
-    assert desk.revivals == []
-    await asyncio.sleep(17)
-    assert (await reader.get("plan"), revived(desk)) == (b"done", ["desk/2"])
+        await asyncio.sleep(5)
+    assert (await reader.get("plan"), revived(desk)) == (b"done", [])
 
 
 class SlowEpochTracker(EpochTracker):
@@ -734,7 +706,7 @@ may.write = ["lamps/%s"]
 
 @pytest.mark.parametrize("keeps_right", [True, False])
 @directed
-async def test_revived_node_has_only_the_rights_of_its_machine(mesh, keeps_right):
+async def test_merged_writes_have_only_the_rights_of_their_machine(mesh, keeps_right):
     server = await start(mesh, SimulatedMachine(mesh, "desk"))
     lamp = SimulatedMachine(mesh, "lamp")
     first = await start(mesh, lamp)
@@ -755,3 +727,48 @@ async def test_revived_node_has_only_the_rights_of_its_machine(mesh, keeps_right
         assert mesh.now - began < 2
         assert await server.get("lamps/colour") == (b"red" if keeps_right else None)
         await reader.stop()
+
+
+class RunCounter(dict):
+    """Replaces ``SimulatedMachine.revived_by``, and notes how many nodes have been revived at the same time."""
+
+    peak = 0
+
+    def __setitem__(self, name, host):
+        super().__setitem__(name, host)
+        self.peak = max(self.peak, len(self))
+
+
+@pytest.mark.parametrize("stalled", [0, MAX_RUNS, MAX_RUNS + 2])
+@directed
+async def test_stopped_senders_take_turns_although_some_receivers_are_stalled(mesh, stalled):
+    desk = SimulatedMachine(mesh, "desk")
+    receiver = await start(mesh, desk)
+    senders = [await start(mesh, desk) for _ in range(8)]
+    for number, sender in enumerate(senders):
+        await sender.call(sender.network.send, 8 if number < stalled else 9, b"%d" % number, durable=True)
+    await asyncio.gather(*(sender.stop() for sender in senders))
+    desk.revived_by = RunCounter()
+
+    # The agent 8 is present, but its disk is full.
+    unreachable = await start(mesh, SimulatedMachine(mesh, "lamp"))
+    unreachable.host.disk.conditions.capacity_bytes = 0
+    await unreachable.agent(8)
+    await mesh.until(lambda: receiver.network.registry.agent(8) is not None, 10)
+    await asyncio.sleep(1)
+    assert len(desk.revived_by) == min(stalled, MAX_RUNS)
+    received = []
+    await receiver.agent(9, handler=lambda message: received.append(int(message.payload)))
+    await asyncio.sleep(12)
+    assert (sorted(received), desk.revived_by.peak) == (list(range(stalled, 8)), MAX_RUNS)
+
+
+@directed
+async def test_stopped_node_frees_its_copies_without_the_garbage_collector(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    program = await start(mesh, desk)
+    await program.put("plan", b"done")
+    copies = node_of(program.network).state_host.weak.copies
+    assert copies
+    await program.stop()
+    assert not copies

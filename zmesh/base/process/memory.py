@@ -6,6 +6,7 @@ import gc
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Final
 
 from zmesh.base.system import trim_heap
@@ -29,11 +30,14 @@ def rare_collections(new_objects: int) -> Iterator[None]:
         gc.set_threshold(youngest, middle, oldest)
 
 
+@cache
 def keep_freed_memory() -> None:
     """Make glibc keep the memory of large payloads, instead of returning it to the system each time.
 
     Freeing one large block raises glibc's thresholds (mallopt(3), "dynamic mmap threshold"). Receiving a message of 64
     KiB then takes 112 us of CPU time instead of 128.
+
+    Only the first call acts. Later blocks would come from the calling thread's heap, and stay resident there.
     """
     # Allocate a block and free it at once. That is cheap, because ``calloc`` touches none of its pages.
     bytes(KEPT_BYTES)

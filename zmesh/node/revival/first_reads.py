@@ -1,214 +1,201 @@
-"""``FirstReads``: holds back a node's first reads until the mesh has the state of the machine's other nodes."""
+"""``FirstReads``: holds back a node's first reads until it can know the state of the machine's other nodes."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Container
-from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from zmesh.base.process.tasks import race
+from zmesh.base.process.tasks import Tasks, race
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.node.revival.siblings import Sibling, Siblings
+from zmesh.node.revival.merger import StateMerger
+from zmesh.node.revival.siblings import Attempts, Sibling, Siblings
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.node_identities import NameUse
 
 if TYPE_CHECKING:
     from zmesh.node.own_record import OwnRecord
+    from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
     from zmesh.state.weak.store import WeakStore
 
-logger = logging.getLogger("zmesh.node")
-
 # The directories are read at this interval while a reader may be waiting.
-RECOVERY_POLL_S: Final = 0.05
-# A start waits at most this long for the state of stopped nodes. First reads wait this long for each next hand-over.
-RECOVERY_S: Final = 30.0
-# A start stops waiting if silent peers keep the revivals from beginning for this long. First reads continue to wait.
-SILENT_PEERS_S: Final = 3.0
-# First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
-SIBLING_WAIT_S: Final = 3.0
-# The log names at most this many of the nodes that have missed the deadline.
-MAX_WARNINGS: Final = 10
-
-
-class ReadState(Enum):
-    # Reads wait until the siblings' directories have been checked.
-    CHECKING = auto()
-    # A stopped node has state, but nobody needs it yet. The program runs, and no deadline applies.
-    DEFERRED = auto()
-    # Reads wait while a sibling hands its state over, and then until this node's copies are refreshed.
-    RECOVERING = auto()
-    RELEASED = auto()
+POLL_S: Final = 0.05
+# First reads wait this long for a node that is starting or ending, and a start for the replicas. Any may be suspended.
+PEER_WAIT_S: Final = 3.0
+# First reads wait this long for a file that another process is reading, because the file may be large.
+BORROWED_WAIT_S: Final = 10.0
+# A hand-over gives up on replicas that take nothing for this long. It is repeated if a file remains unmarked.
+STALL_S: Final = 1.0
 
 
 class FirstReads:
-    """Keeps readers from old values while a sibling may have state that the replicas lack.
+    """Decides when stopped siblings are merged, and keeps readers from old values until then.
 
-    Such a sibling has stopped and must be revived, or is starting or ending right now. Reads are held at the start,
-    and again whenever a sibling leaves. Only the first read of each shard waits, so a running program never stalls.
+    The weak store merges them while it opens, before it serves anybody. A program that uses no state opens its store
+    only when it has a peer, which might read. Until the replicas have a node's stored and merged writes, its record has
+    ``has_unshared_writes``.
 
-    A program that uses no state, and has no peer, *defers* the recovery until either changes. Its record says so, and
-    all first reads in the mesh then wait as that program's start would have waited.
+    A sibling that is starting or ending cannot be merged. So first reads also wait briefly for such a node: after the
+    start, after the opening, and whenever a sibling ends. Only the first read of each shard waits, so a running
+    program does not stall.
     """
 
     def __init__(
         self,
         siblings: Siblings,
-        revived: Container[str],
+        merger: StateMerger,
         own_record: OwnRecord,
         runtime: NodeRuntime,
         registry: Registry,
         initial_sync: InitialSync,
         weak: WeakStore,
     ) -> None:
-        """``revived`` has the names of the nodes that this process is running for their data."""
         self._siblings = siblings
-        self._revived = revived
+        self._merger = merger
         self._own_record = own_record
         self._runtime = runtime
         self._clock = runtime.clock
         self._table = registry.table
         self._initial_sync = initial_sync
         self._weak = weak
-        self.state = ReadState.CHECKING
-        self._may_defer = True
-        self.program_may_start = asyncio.Event()
-        now = self._clock()
-        self._peers_due_at = now + runtime.with_min_wait(SILENT_PEERS_S)
-        self._start_ends_at = now + runtime.with_min_wait(RECOVERY_S)
-        self._recovery_ends_at = self._start_ends_at
-        # The stranded nodes of this recovery, and those of them that are no longer awaited.
-        self._stranded: set[str] = set()
-        self._finished: set[str] = set()
-        self._sibling_wait_ends_at = now + SIBLING_WAIT_S
+        self._tasks = Tasks(runtime.incidents)
+        self._is_closed = False
+        # Each cause for holding the reads has a task, and the last task that ends releases them.
+        self._holds = 0
+        self._sharing: asyncio.Task[None] | None = None
+        self._hand_overs = Attempts()
         weak.hold_first_reads(also_of_clients=True)
+        weak.before_serving.append(self._store_opens)
 
-    @property
-    def is_state_needed(self) -> bool:
-        """Whether anybody may read the state of the stopped nodes."""
-        return not self._may_defer or self._weak.is_in_use or len(self._table.records_up()) > 1
-
-    async def recover_now(self) -> None:
-        """Defer nothing from now on, and wait for the deferred state for as long as a start would."""
-        self._may_defer = False
-        if self.state is ReadState.DEFERRED:
-            await race(self._weak.wait_for_deferred_state(), asyncio.sleep(self._runtime.with_min_wait(RECOVERY_S)))
-
-    def hold(self) -> None:
-        if self.state in (ReadState.RELEASED, ReadState.DEFERRED):
-            self.state = ReadState.CHECKING
-            self._stranded.clear()
-            self._finished.clear()
-            self._extend_recovery()
-        self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        self._weak.hold_first_reads(also_of_clients=False)
-
-    def _extend_recovery(self) -> None:
-        self._recovery_ends_at = self._clock() + self._runtime.with_min_wait(RECOVERY_S)
-
-    def release(self) -> None:
-        self._announce(has_deferred_state=False)
-        self._end_start()
-        self.state = ReadState.RELEASED
+    async def close(self) -> None:
+        """Hold no more reads. A store that opens later, for the program's last handlers, still merges."""
+        self._is_closed = True
+        await self._tasks.close()
         self._weak.release_first_reads()
 
-    async def update(self, stranded: list[str]) -> None:
-        """Release the reads if nothing is left to wait for. Only the ``stranded`` nodes have their state."""
-        if stranded and not self.is_state_needed and self._initial_sync.is_complete():
-            self._defer()
-        elif self.state is ReadState.DEFERRED:
-            self.hold()
-            self._siblings.scan_soon()
-        elif self.state is not ReadState.RELEASED:
-            await self._recover(stranded)
+    # -- merging and sharing -------------------------------------------------------------------------------------------
 
-    def _defer(self) -> None:
-        self.state = ReadState.DEFERRED
-        self._weak.hold_first_reads(also_of_clients=False)
-        self._announce(has_deferred_state=True)
-        self.program_may_start.set()
+    async def update(self) -> None:
+        """Act on the last scan: merge what is due, or open the store for that if a peer may need it."""
+        weak = self._weak
+        self._merger.update()
+        if not weak.is_in_use:
+            is_due = bool(self._merger.due())
+            self._announce(has_unshared_writes=is_due or weak.is_stored)
+            if is_due and self._has_peer():
+                weak.open_soon()
+        elif not weak.is_opening:
+            await self._merger.merge(await weak.open())
+            if self._merger.unmarked and self._sharing is None and self._clock() >= self._hand_overs.retry_at:
+                self._sharing = self._tasks.spawn(self._share(), "hand-over of merged state")
 
-    def _announce(self, *, has_deferred_state: bool) -> None:
-        if has_deferred_state != self._own_record.current.has_deferred_state:
-            self._own_record.change(has_deferred_state=has_deferred_state)
-            self._weak.set_deferred(has_deferred_state)
+    async def wait_until_shared(self, *, expects_peers: bool = False) -> None:
+        """Wait briefly until the replicas have the state of stopped siblings, if a peer may read it."""
 
-    async def _recover(self, stranded: list[str]) -> None:
-        awaits_peers = bool(self._siblings.absent) and not self._initial_sync.is_complete()
-        if self._clock() >= self._start_ends_at or (awaits_peers and self._clock() >= self._peers_due_at):
-            self.program_may_start.set()
-        awaited = [name for name in stranded if self._is_worth_waiting_for(self._siblings.absent[name])]
-        self._note_progress(awaited)
-        if self._clock() >= self._recovery_ends_at:
-            for name in awaited[:MAX_WARNINGS]:
-                logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
-            self.release()
-        elif awaited:
-            self.state = ReadState.RECOVERING
-        else:
-            await self._finish_recovery()
+        async def share() -> None:
+            await self._initial_sync.wait_until_complete()
+            if expects_peers or self._has_peer():
+                self._weak.open_soon()
+                await self._weak.wait_until_machine_has_shared()
 
-    def _note_progress(self, awaited: list[str]) -> None:
-        """Each node extends the recovery only once, so a sibling that keeps crashing cannot hold the reads for ever."""
-        finished = self._stranded.difference(awaited, self._finished)
-        if finished:
-            self._finished |= finished
-            self._extend_recovery()
-        self._stranded.update(awaited)
+        if self._merger.due() or self._merger.unmarked:
+            await race(share(), asyncio.sleep(self._runtime.with_min_wait(PEER_WAIT_S)))
 
-    async def meet_siblings(self) -> None:
-        """Wait for the nodes that start together with this one, because they may become replicas."""
-        await self._initial_sync.wait_until_complete()
-        while self._clock() < self._sibling_wait_ends_at and self._is_any_unlisted():  # noqa: ASYNC110 - scans find it
-            await asyncio.sleep(RECOVERY_POLL_S)
+    def _has_peer(self) -> bool:
+        return len(self._table.records_up()) > 1
 
-    def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
-        has_receiver = not self._initial_sync.is_complete() or bool(self._weak.shard_map.nodes.find_candidates())
-        return has_receiver and not stranded.revivals.count
+    def _announce(self, *, has_unshared_writes: bool) -> None:
+        record = self._own_record.current
+        # Nodes hold the messages of clients while they wait, so they must not wait for a client.
+        if has_unshared_writes != record.has_unshared_writes and not record.client:
+            self._own_record.change(has_unshared_writes=has_unshared_writes)
 
-    async def _finish_recovery(self) -> None:
-        self._announce(has_deferred_state=False)
-        must_refresh = self.state is ReadState.RECOVERING
-        # A store that is still opening has no copies to refresh yet.
-        if self._awaits_running_sibling() or (must_refresh and self._weak.is_opening):
-            self.state = ReadState.RECOVERING
-            self._end_start()
+    async def _store_opens(self, protocol: AntiEntropy) -> None:
+        await self._siblings.scan(includes_running=True)
+        await self._merger.merge(protocol)
+        if self._is_closed:
             return
+        self.hold()
+        if self._merger.unmarked or self._own_record.current.has_unshared_writes:
+            self._announce(has_unshared_writes=True)
+            self._weak.has_shared_writes.clear()
+            self._sharing = self._tasks.spawn(self._share(), "hand-over of stored state")
+
+    async def _share(self) -> None:
+        try:
+            # The nodes that start together with this one may become replicas.
+            await self._initial_sync.wait_until_complete()
+            deadline = self._clock() + PEER_WAIT_S
+            while self._holds and self._unlisted() and self._clock() < deadline:  # noqa: ASYNC110 - scans find them
+                await asyncio.sleep(POLL_S)
+            await self._merger.mark_if_shared(STALL_S)
+        finally:
+            self._sharing = None
+            self._weak.has_shared_writes.set()
+        self._announce(has_unshared_writes=False)
+        if self._merger.unmarked:
+            self._hand_overs.add(self._clock())
+        else:
+            self._hand_overs = Attempts()
+
+    # -- holding reads -------------------------------------------------------------------------------------------------
+
+    def hold(self, *, must_scan: bool = False) -> None:
+        """Let first reads wait until the nodes that are starting or ending have passed their state on."""
+        if not self._is_closed:
+            self._holds += 1
+            self._weak.hold_first_reads(also_of_clients=False)
+            self._tasks.spawn(self._hold(must_scan=must_scan), "wait for the state of other nodes")
+
+    async def _hold(self, *, must_scan: bool) -> None:
+        try:
+            if must_scan:
+                await self._siblings.scan()
+            await self._wait_for_others()
+        finally:
+            self._holds -= 1
+            if not self._holds:
+                self._weak.release_first_reads()
+
+    async def _wait_for_others(self) -> None:
+        must_refresh = self._is_any_sharing() or bool(self._unlisted())
+        await self.update()
+        if self._weak.is_in_use:
+            # The others need as long as this node to find the replicas.
+            await self._weak.open()
+            await self._initial_sync.wait_until_complete()
+            await self.update()
+        began_at = self._clock()
+        while self._clock() < began_at + self._patience_s():
+            must_refresh = True
+            await asyncio.sleep(POLL_S)
+            if self._merger.unmerged():
+                await self._siblings.scan()
+                await self.update()
         if must_refresh:
             await self._weak.refresh_observed_copies()
-        if self._siblings.is_scan_due:
-            self.state = ReadState.CHECKING
-            self._end_start()
-        else:
-            self.release()
 
-    def _awaits_running_sibling(self) -> bool:
-        """Whether a sibling that is starting or ending may have state that the replicas lack."""
-        if self._weak.is_opening:
-            # The siblings need as long as this node to find the replicas.
-            self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        running = filter(None, map(self._table.nodes.get, self._siblings.running))
-        is_any_sharing = any(node.record.has_unshared_writes for node in running)
-        return self._clock() < self._sibling_wait_ends_at and (is_any_sharing or self._is_any_unlisted())
+    def _patience_s(self) -> float:
+        """How long to wait in all for the nodes that are awaited now."""
+        unlisted = self._unlisted()
+        if any(sibling.directory.use is NameUse.BORROWED for sibling in unlisted):
+            return BORROWED_WAIT_S
+        if unlisted or self._is_any_sharing():
+            return PEER_WAIT_S
+        return 0.0
 
-    def _is_any_unlisted(self) -> bool:
-        """Whether a process has the name of a sibling with state, although the registry does not list that process."""
-        for name, sibling in self._siblings.absent.items():
-            node = self._table.nodes.get(name)
+    def _is_any_sharing(self) -> bool:
+        own = self._runtime.node_id
+        return any(record.has_unshared_writes and record.node_id != own for record in self._table.records_up())
+
+    def _unlisted(self) -> list[Sibling]:
+        """The unmerged siblings whose names a process has, although the registry does not list that process."""
+        unlisted = []
+        for sibling in self._merger.unmerged():
+            node = self._table.nodes.get(sibling.directory.name)
             use = sibling.directory.use
-            is_unlisted = node is None or node.has_left or (node.record.is_revived and self._is_recalled(sibling))
-            if is_unlisted and use is not NameUse.FREE and sibling.directory.has_state:
-                return True
-        return False
-
-    def _is_recalled(self, revived: Sibling) -> bool:
-        """Whether a program has taken a revived node's name, or may be taking it before the state is handed over."""
-        directory = revived.directory
-        has_holders = directory.holders is not None and all(directory.holders)
-        return directory.use is NameUse.RUNNING or not (has_holders or directory.name in self._revived)
-
-    def _end_start(self) -> None:
-        self._siblings.includes_whole_home = False
-        self.program_may_start.set()
+            is_recalled = node is not None and node.record.is_revived and use is NameUse.RUNNING
+            is_being_read = use is NameUse.BORROWED and self._table.is_gone(sibling.directory.name)
+            if use is not NameUse.FREE and (node is None or node.has_left or is_recalled or is_being_read):
+                unlisted.append(sibling)
+        return unlisted

@@ -14,7 +14,7 @@ from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
-from zmesh.state.storage import Holders
+from zmesh.state.storage import StoredState
 
 
 class NodeDirectory(NamedTuple):
@@ -24,8 +24,10 @@ class NodeDirectory(NamedTuple):
     use: NameUse
     is_named_by_user: bool = False
     has_state: bool = False
-    # The nodes that had its shared state when it last stopped. None means that it was killed, or has stored no record.
-    holders: Holders | None = None
+    # The number of its last run, or 0 if that cannot be read. It is read only if the node has state.
+    incarnation: int = 0
+    # The node that has merged the state of that run, if any has.
+    merged_by: str | None = None
     # A value that changes with its journal of durable messages, or None if it has no journal.
     journal_version: Hashable = None
     # Why the directory cannot be read.
@@ -39,7 +41,7 @@ class Revival(Struct, eq=False):
     config: NetworkConfig
     # Without its journal, the node neither loads nor delivers its durable messages.
     has_journal: bool
-    # If this names any nodes, the revived node waits only for them: not for silent peers, nor for other revived nodes.
+    # If this names any nodes, the revived node waits only for them, and not for silent peers.
     responsive_peers: tuple[str, ...] = ()
 
     # The reviving node writes these fields.
@@ -49,7 +51,7 @@ class Revival(Struct, eq=False):
     has_used_its_turn: bool = False
 
     # The revived node writes these fields.
-    has_handed_over: bool = False
+    has_met_peers: bool = False
     summary: JournalSummary | None = None
     incidents: list[Incident] = field(default_factory=list)
 
@@ -72,6 +74,15 @@ class MachineHome(Protocol):
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+
+    def read_state(self, name: str) -> StoredState | None:
+        """Read a stopped node's weak store, or return None if its name is in use. Blocks. Raises ``JournalError``.
+
+        A revoked node has no shards.
+        """
+
+    def mark_as_merged(self, name: str, incarnation: int) -> None:
+        """Record that this node has merged the state of a sibling's run. Its next start voids the mark. Blocks."""
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
         """Read the ``InboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""
@@ -96,6 +107,3 @@ class MachineHome(Protocol):
 
     def is_recalled(self) -> bool:
         """Whether another process waits for the name of this revived node."""
-
-    def save_holders(self, holders: Holders) -> None:
-        """Record which nodes have this node's shared state. The record is valid until its next start. Blocks."""

@@ -25,11 +25,11 @@ from zmesh.security.crypto.keys import remove, write_private
 from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import INCARNATION, JOURNAL, IdentityLock, NameUse, StateFiles
 from zmesh.security.policy.enforcer import machine_of
-from zmesh.state.storage import Holders
+from zmesh.state.storage import StateStorage, StoredState
 
 STATE_FILE: Final = StateFiles.of(Path()).weak.name
 JOURNAL_LOG: Final = f"{JOURNAL}-wal"
-HOLDERS_FILE: Final = "holders.json"
+MARK_FILE: Final = "merged.json"
 INBOX_INDEX_FILE: Final = "inbox.json"
 
 
@@ -38,8 +38,8 @@ class _FileOfOneRun(Struct):
     incarnation: int
 
 
-class _HoldersFile(_FileOfOneRun):
-    holders: Holders
+class _MarkFile(_FileOfOneRun):
+    merged_by: str
 
 
 class _InboxIndexFile(_FileOfOneRun):
@@ -47,7 +47,7 @@ class _InboxIndexFile(_FileOfOneRun):
 
 
 F = TypeVar("F", bound=_FileOfOneRun)
-_decode_holders: Final = json.Decoder(_HoldersFile).decode
+_decode_mark: Final = json.Decoder(_MarkFile).decode
 # Each fetch reads the siblings' indexes, which are large if they have many agents, and rarely change.
 _decode_index: Final = lru_cache(maxsize=8)(json.Decoder(_InboxIndexFile).decode)
 
@@ -94,22 +94,36 @@ class KeystoreMachine:
     def _describe(self, name: str, *, has_state: bool, is_on_machine: bool) -> NodeDirectory:
         try:
             use = self._nodes.use_of(name)
-            # A missing or damaged record only costs a revival, which writes a new one.
-            stored = self._read_if_current(name, HOLDERS_FILE, _decode_holders) if has_state else None
-            holders = None if stored is None else stored.holders
-            # The messages of another machine name always wait for that name.
-            is_named_by_user = not is_on_machine or self.is_named_by_user(name)
-            return NodeDirectory(name, use, is_named_by_user, has_state, holders, self._journal_version_of(name))
+            incarnation = self._incarnation_of(name) if has_state else 0
+            # A missing or damaged mark only costs a merge, which writes a new one.
+            mark = self._read_if_of_run(name, incarnation, MARK_FILE, _decode_mark)
+            return NodeDirectory(
+                name,
+                use,
+                # The messages of another machine name always wait for that name.
+                is_named_by_user=not is_on_machine or self.is_named_by_user(name),
+                has_state=has_state,
+                incarnation=incarnation,
+                merged_by=None if mark is None else mark.merged_by,
+                journal_version=self._journal_version_of(name),
+            )
         except KeystoreError as error:
             return NodeDirectory(name, NameUse.FREE, error=str(error))
 
-    def _read_if_current(self, name: str, file: str, decode: Callable[[bytes], F]) -> F | None:
+    def _incarnation_of(self, name: str) -> int:
+        try:
+            return int(self._nodes.read(name, INCARNATION))
+        except (ValueError, OSError):
+            return 0
+
+    def _read_if_of_run(self, name: str, incarnation: int, file: str, decode: Callable[[bytes], F]) -> F | None:
+        if not incarnation:
+            return None
         try:
             stored = decode(self._nodes.read(name, file))
-            is_current = self._nodes.read(name, INCARNATION) == b"%d" % stored.incarnation
         except (DecodeError, UnicodeDecodeError, OSError):
             return None
-        return stored if is_current else None
+        return stored if stored.incarnation == incarnation else None
 
     def _journal_version_of(self, name: str) -> Hashable:
         """A value that changes when a process writes to a journal. A killed one may have changed only its log."""
@@ -127,8 +141,21 @@ class KeystoreMachine:
         with self._nodes.borrowed(name) as is_borrowed:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
 
+    def read_state(self, name: str) -> StoredState | None:
+        is_revoked = self._keystore.is_revoked(name)
+        with self._nodes.borrowed(name) as is_borrowed:
+            if not is_borrowed:
+                return None
+            incarnation = self._incarnation_of(name)
+            if is_revoked:
+                return StoredState(incarnation, shards={}, losses=[])
+            return StateStorage.of(StateFiles.of(self._nodes.path(name))).read_weak(name, incarnation)
+
+    def mark_as_merged(self, name: str, incarnation: int) -> None:
+        write_private(self._nodes.path(name) / MARK_FILE, json.encode(_MarkFile(incarnation, self._own)))
+
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
-        stored = self._read_if_current(name, INBOX_INDEX_FILE, _decode_index)
+        stored = self._read_if_of_run(name, self._incarnation_of(name), INBOX_INDEX_FILE, _decode_index)
         return None if stored is None else stored.agents
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
@@ -179,7 +206,3 @@ class KeystoreMachine:
 
     def is_recalled(self) -> bool:
         return self._nodes.is_recalled(self._own)
-
-    def save_holders(self, holders: Holders) -> None:
-        content = _HoldersFile(self._claim.incarnation, holders)
-        write_private(self._nodes.path(self._own) / HOLDERS_FILE, json.encode(content))

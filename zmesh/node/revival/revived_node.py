@@ -1,4 +1,4 @@
-"""What a node does while it is revived: it joins, hands its shared state over, and stays until it is told to stop.
+"""What a node does while it is revived: it joins, moves its shards if it must, and stays until it is told to stop.
 
 Its durable messages and its part in quorums need no code here, because it is an ordinary node in those respects.
 """
@@ -6,20 +6,16 @@ Its durable messages and its part in quorums need no code here, because it is an
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Final, get_args
 
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import race
-from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import Cause
 from zmesh.errors import JournalError
 from zmesh.node.assembly import Node
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
-
-logger = logging.getLogger("zmesh.node")
 
 POLL_S: Final = 0.05
 # The journal is summarized at this interval. A large summary extends the pause, because it delays the commits.
@@ -54,7 +50,7 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
         await finished(node.abandon())
         raise
     try:
-        await race(_hand_over(node, revival, machine), _watch_journal(node, revival), _wait_for_end(revival, machine))
+        await race(_move_shards(node, revival), _watch_journal(node, revival), _wait_for_end(revival, machine))
     finally:
         node.initial_sync.give_up()
         try:
@@ -63,22 +59,14 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
             await finished(node.close(None))
 
 
-async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None:
+async def _move_shards(node: Node, revival: Revival) -> None:
     weak = node.state_host.weak
     await _meet_peers(node, revival.responsive_peers)
-    if weak.is_stored or revival.must_move_shards:
-        await weak.open()
-        _check_files(node)
-        holders = await weak.hand_over_to_all()
-        # If all other nodes have left meanwhile, the state simply stays on this node's disk.
-        nodes = weak.shard_map.nodes
-        if not all(holders) and any(nodes.is_permanent_holder(each.node) for each in nodes.find_candidates()):
-            logger.warning("no running node has stored all state of the stopped node %s yet; retrying", revival.name)
-        await in_thread(machine.save_holders, holders)
-    revival.has_handed_over = True
+    revival.has_met_peers = True
     while not revival.must_move_shards:  # noqa: ASYNC110 - another thread sets the field
         await asyncio.sleep(POLL_S)
     await weak.open()
+    _check_files(node)
     await weak.epochs.replace_stopped_nodes()
 
 

@@ -22,6 +22,7 @@ from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.security.policy.enforcer import machine_of
+from zmesh.state.storage import StoredState
 
 RETRY: Final = Backoff(1.0, 60.0)
 # A scan reads up to this many journals whose messages wait for their node's name. If there are more, all are read in
@@ -43,6 +44,9 @@ class Attempts(Struct):
         self.count += 1
         self.error = error
 
+    def add_error(self, now: float, error: Exception) -> None:
+        self.add(now, str(error) if isinstance(error, NetworkError) else repr(error))
+
 
 class Sibling:
     """A node of this home that has data, and that the registry does not list as a running program."""
@@ -55,21 +59,24 @@ class Sibling:
         self.delivers = delivers
         self.summary: JournalSummary | None = None
         self.summarized_version: Hashable = None
+        # This process has merged the shared state of that run of the sibling.
+        self.merged_incarnation: int | None = None
         self.readings = Attempts()
+        self.merges = Attempts()
         self.revivals = Attempts()
         # How often this process has revived it.
         self.turns = 0
 
     @property
     def error(self) -> str:
-        return self.directory.error or self.readings.error or self.revivals.error
+        return self.directory.error or self.readings.error or self.merges.error or self.revivals.error
 
 
 class Siblings:
     """Reads the directories of a node's siblings, and the journals that have changed.
 
     The durable queue groups in those journals go straight into this node's directory of groups, because their records
-    can be merged in any order. Without that directory, no journal is read.
+    can be merged in any order. A client has no such directory, and reads no journal.
     """
 
     def __init__(
@@ -84,15 +91,18 @@ class Siblings:
         self.absent: dict[str, Sibling] = {}
         # The siblings that the registry lists as running programs. Their directories are not read.
         self.running: set[str] = set()
+        # The last scan has left out these siblings, because they were running.
+        self.skipped: set[str] = set()
+        # The first node of a home also reads the directories of other machine names, until it has merged them. The
+        # first scan decides that.
         self.includes_whole_home = False
+        self._is_first_node: bool | None = None
         # These nodes of the home have another machine name, and a shard has no majority without them.
         self.needed_other_names: set[str] = set()
         # This event asks the reviver to check its siblings again.
         self._changed = asyncio.Event()
         self.is_scan_due = False
         self._next_scan_at: float | None = None
-        # These nodes may have started or stopped since the last scan.
-        self.outdated: set[str] = set()
 
     def is_on_machine(self, name: str) -> bool:
         return machine_of(name) == machine_of(self._own)
@@ -115,14 +125,14 @@ class Siblings:
         except TimeoutError:
             self.is_scan_due = True
 
-    async def scan_if_due(self, *, is_incremental: bool) -> None:
+    async def scan_if_due(self) -> None:
         self._changed.clear()
         if self._next_scan_at is not None and self._clock() >= self._next_scan_at:
             self.is_scan_due = True
         while self.is_scan_due:
             self.is_scan_due = False
             self._next_scan_at = None
-            await self.scan(is_incremental=is_incremental)
+            await self.scan()
 
     async def journals(self) -> Mapping[str, JournalSummary | None]:
         """See ``MachineJournals``."""
@@ -160,33 +170,44 @@ class Siblings:
             return await in_thread(self._machine.identity_of, name)
         return None
 
-    async def scan(self, *, is_incremental: bool = False) -> None:
-        """An incremental scan skips the known directories that were free, and are not ``outdated``."""
+    async def read_state(self, sibling: Sibling) -> StoredState | None:
+        """Read a sibling's weak store, or return None if its name is in use. Raises ``NetworkError``."""
+        # A scan must not find the name borrowed by this very node.
         async with self._scanning:
-            unchanged = self._unchanged() if is_incremental else {}
-            self.outdated.clear()
+            stored = await in_thread(self._machine.read_state, sibling.directory.name)
+        if stored is None:
+            sibling.directory = sibling.directory._replace(use=NameUse.BORROWED)
+        else:
+            sibling.directory = sibling.directory._replace(incarnation=stored.incarnation, merged_by=None)
+        return stored
+
+    async def scan(self, *, includes_running: bool = False) -> None:
+        """Read the directories. ``includes_running`` also finds siblings that were killed, but are still listed."""
+        async with self._scanning:
             # Other parts of the node report a home directory that cannot be read at all.
             with suppress(KeystoreError):
-                found = await in_thread(
-                    self._machine.scan,
-                    self.running.union(unchanged),
-                    whole_home=self.includes_whole_home,
-                    also=self.needed_other_names,
-                )
-                absent = unchanged | {directory.name: self._update(directory) for directory in found}
-                unread = list(filter(self._must_read_journal, absent.values()))
-                named = [sibling for sibling in unread if not sibling.delivers]
-                has_many_named = len(named) > MAX_NAMED_JOURNALS
-                for sibling in unread:
-                    if sibling.delivers or not has_many_named:
-                        await self._read_journal(sibling)
-                self.absent = absent
-                if has_many_named:
-                    self._read_later(named)
+                if self._is_first_node is None:
+                    self._is_first_node = await in_thread(self._machine.is_only_node)
+                    self.includes_whole_home = self._is_first_node
+                # A client leaves the directories to a node, if one runs.
+                if self._is_first_node or self._groups is not None:
+                    await self._scan(skipped=set() if includes_running else set(self.running))
 
-    def _unchanged(self) -> dict[str, Sibling]:
-        free = (name for name, sibling in self.absent.items() if sibling.directory.use is NameUse.FREE)
-        return {name: self.absent[name] for name in free if name not in self.outdated}
+    async def _scan(self, skipped: set[str]) -> None:
+        found = await in_thread(
+            self._machine.scan, skipped, whole_home=self.includes_whole_home, also=self.needed_other_names
+        )
+        absent = {each.name: self._update(each) for each in found}
+        unread = list(filter(self._must_read_journal, absent.values()))
+        named = [sibling for sibling in unread if not sibling.delivers]
+        has_many_named = len(named) > MAX_NAMED_JOURNALS
+        for sibling in unread:
+            if sibling.delivers or not has_many_named:
+                await self._read_journal(sibling)
+        self.absent = absent
+        self.skipped = skipped
+        if has_many_named:
+            self._read_later(named)
 
     def _read_later(self, siblings: list[Sibling]) -> None:
         if self._groups is not None and self._groups.keepers.has_machine_groups.is_set():

@@ -136,6 +136,10 @@ class WeakAccessCheck:
     def update_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
         """Find this machine's writes that other nodes would refuse now."""
         self._unwritable = {}
+        self.add_unwritable_dots(machine, copies)
+
+    def add_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
+        """Like ``update_unwritable_dots``, but keep what is known about the other shards."""
         if self.may_write(ANYTHING):
             return
         for number, copy in copies.items():
@@ -229,6 +233,21 @@ class WeakAccessCheck:
         items = _own_items(machine_of(node_id), listed.items) if self._sender_may_write(node_id, listed.key) else ()
         others = (item.dot for item in listed.items if item not in items)
         return KeyListing(listed.key, items, (*listed.seen, *others))
+
+
+def admit_stored(
+    node_id: str, may_write: Callable[[str], bool], delta: Delta, context: CausalContext
+) -> tuple[Delta, CausalContext]:
+    """Reduce the changes and the context in a restricted node's file to what the replicas would accept from it."""
+    machine = machine_of(node_id)
+    admitted = []
+    unwritable: list[Dot] = []
+    for change in delta:
+        if may_write(change.key):
+            admitted.append(KeyDelta(change.key, _own_items(machine, change.added), change.removed))
+        else:
+            unwritable += (item.dot for item in change.added)
+    return tuple(admitted), _own_context(machine, context).without(unwritable)
 
 
 def _is_of(machine: str, replica_id: str) -> bool:

@@ -85,12 +85,6 @@ class StorageNodes:
         has_stopped = node_id not in table.nodes or table.is_gone(node_id) or self.is_revived(node_id)
         return has_stopped and (self.has_reviver(node_id) or self._home_names.has_reviver(node_id))
 
-    def is_permanent_holder(self, node_id: str) -> bool:
-        """Whether a node is a running program that keeps its copies on a disk."""
-        if not self.is_up(node_id) or self.is_revived(node_id):
-            return False
-        return not is_ephemeral(self._registry.certificate_of(node_id))
-
     def has_disk(self, node_id: str) -> bool:
         """Whether a node keeps its copies on a disk, even if it is leaving or revived."""
         member = self._registry.table.nodes.get(node_id)

@@ -19,10 +19,11 @@ from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.node.revival.revived_node import run_revived
 from zmesh.security.node_identities import NameUse
-from zmesh.state.storage import Holders
+from zmesh.state.storage import StateStorage, StoredState
 from zmesh.testing.environment.node import SimulatedHome
 from zmesh.testing.simulation import CoroutineProcess, Main, Place, Simulation
 from zmesh.testing.storage.message_journal import SimulatedMessages
+from zmesh.testing.storage.raft_replica import SimulatedReplicaStorage
 from zmesh.testing.storage.shards import SimulatedShards
 from zmesh.testing.world import Host
 
@@ -38,10 +39,11 @@ class SimulatedMachine:
         # The name of each revived node maps to the host whose process runs it.
         self.revived_by: dict[str, Host] = {}
         self.recalled: set[str] = set()
-        # The holders of each name's state, and the index of its inbox, with the incarnation that has recorded them.
-        self.holders: dict[str, tuple[int, Holders]] = {}
+        # The node that has merged each name's state, and the index of its inbox, with the incarnation they apply to.
+        self.marks: dict[str, tuple[int, str]] = {}
         self.inbox_indexes: dict[str, tuple[int, IndexedAgents]] = {}
-        # All revivals so far.
+        # The names whose state was read, and all revivals so far.
+        self.merges: list[str] = []
         self.revivals: list[Revival] = []
         self._world = simulation.world
 
@@ -149,13 +151,14 @@ class SimulatedMachineHome:
         return [each for each in map(self._describe, others) if each.has_state or each.journal_version is not None]
 
     def _describe(self, host: Host) -> NodeDirectory:
-        incarnation, holders = self._machine.holders.get(host.name, (0, ()))
+        incarnation, merged_by = self._machine.marks.get(host.name, (0, None))
         return NodeDirectory(
             host.name,
             self._machine.use_of(host.name),
             is_named_by_user=self.is_named_by_user(host.name),
             has_state=SimulatedShards(host).exists(),
-            holders=holders if incarnation == host.incarnation else None,
+            incarnation=host.incarnation,
+            merged_by=merged_by if incarnation == host.incarnation else None,
             journal_version=host.run if SimulatedMessages(host).exists() else None,
         )
 
@@ -166,6 +169,16 @@ class SimulatedMachineHome:
         if self._machine.use_of(name) is not NameUse.FREE:
             return None
         return SimulatedMessages(self._machine.hosts[name]).summary()
+
+    def read_state(self, name: str) -> StoredState | None:
+        if self._machine.use_of(name) is not NameUse.FREE:
+            return None
+        host = self._machine.hosts[name]
+        self._machine.merges.append(name)
+        return StateStorage(SimulatedShards(host), SimulatedReplicaStorage(host)).read_weak(name, host.incarnation)
+
+    def mark_as_merged(self, name: str, incarnation: int) -> None:
+        self._machine.marks[name] = incarnation, self._host.name
 
     def inbox_index_of(self, name: str) -> IndexedAgents | None:
         incarnation, agents = self._machine.inbox_indexes.get(name, (0, None))
@@ -218,6 +231,3 @@ class SimulatedMachineHome:
 
     def is_recalled(self) -> bool:
         return self._host.name in self._machine.recalled
-
-    def save_holders(self, holders: Holders) -> None:
-        self._machine.holders[self._host.name] = self._host.incarnation, holders

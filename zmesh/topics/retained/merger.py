@@ -121,15 +121,8 @@ class RetainedMerger:
         self._tasks[pattern] = self._runtime.tasks.supervise(
             "merger of retained values", partial(self._run, pattern, was_read, joined)
         )
-        timeout_s = self._runtime.with_min_wait(FIRST_READ_S)
-        initial_sync = self._node.initial_sync
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s) as timeout:
-                await initial_sync.wait_until_complete()
-                if initial_sync.is_state_deferred():
-                    timeout.reschedule(None)
-                    await initial_sync.wait_for_deferred_state()
-                    timeout.reschedule(self._runtime.loop.time() + timeout_s)
+            async with asyncio.timeout(self._runtime.with_min_wait(FIRST_READ_S)):
                 await was_read.wait()
 
     def unfollow(self, pattern: str) -> None:
@@ -144,9 +137,7 @@ class RetainedMerger:
     async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
         """Read and deliver a pattern's stored values, and then poll for changes until the agent unsubscribes."""
         await self._node.initial_sync.wait_until_complete()
-        if self._node.config.client:
-            await self._node.initial_sync.wait_for_deferred_state()
-        else:
+        if not self._node.config.client:
             await self._node.state_host.weak.wait_until_machine_has_shared()
         has_succeeded = False
         for _ in range(FIRST_READ_ATTEMPTS):

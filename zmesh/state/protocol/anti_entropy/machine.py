@@ -177,6 +177,13 @@ class AntiEntropy:
             shard.many_writers = self._settings.many_writers
             self.copies[number] = ShardCopy(number, shard, self.is_ephemeral)
 
+    def merge(self, number: int, source: str, delta: Delta, context: CausalContext) -> list[Effect]:
+        """Join the stored copy of the stopped node ``source``. Replicas fetch the changes after their next digest."""
+        copy = self._open(number)
+        self._effects.report_joined(copy, source, copy.shard.join(delta))
+        copy.shard.join_context(context)
+        return self._effects.take()
+
     def shard(self, number: int) -> Shard | None:
         copy = self.copies.get(number)
         return copy.shard if copy is not None else None
