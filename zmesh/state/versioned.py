@@ -151,8 +151,9 @@ class Versioned:
 
     def put_marker(self, shard: Shard, key: str) -> None:
         """Replace all values of a key with a marker (see ``is_marker``)."""
-        crdt_values.put_versioned(shard, key, MARKER, self._store.stamp())
-        self._store.wrote(self._store.use_of(key), key)
+        use = self._store.use_of(key)
+        crdt_values.put_versioned(shard, key, MARKER, self._store.stamp(use, key))
+        self._store.wrote(use, key)
 
     def _replaced_by(self, shard: Shard, state: DistributedState, basis: Basis, present: list[CrdtItem]) -> _Replaced:
         """Return the values that a write replaces. Raises ``ConcurrentWrites`` if it is refused."""

@@ -33,6 +33,18 @@ async def test_a_client_keeps_the_causal_history_that_arrives_before_it_uses_sta
 
 
 @simulated
+async def test_notices_reach_a_client_without_starting_its_stores(mesh: SimulatedMesh) -> None:
+    a = await mesh.node("a")
+    await a.register_agent(7, handler=lambda _: b"written")
+    await a.state.put("plan", b"1")
+    client = await late_client(mesh, a)
+    await (await client.register_agent()).request(7, b"")
+    assert node_of(client)._state_host is None
+    store = node_of(client).state_host.weak
+    assert store.noticed_writes.is_any_required(store.use_of("plan"), "plan")
+
+
+@simulated
 async def test_a_client_that_stays_knows_of_a_minority_without_having_used_state(mesh: SimulatedMesh) -> None:
     a, _ = await mesh.pair()
     await mesh.node("c")

@@ -12,8 +12,11 @@ from tests.state.simulated.test_lost_writes import postpone_commits
 from tests.support.directed import DirectedMesh, DirectedNode, directed, ephemeral, holding_back, serve
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, MessagePriority, MinorityPartition
-from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.notices import STORED_BYTES
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, shard_of
 from zmesh.state.protocol.notice_table import MAX_KEYS, MAX_WRITERS, NOTICE_S
+from zmesh.state.weak.noticed_writes import complete_up_to
 from zmesh.testing import Rule
 from zmesh.testing.environment.data_plane import DataFrame
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -167,6 +170,24 @@ async def test_no_event_overtakes_the_notices_on_a_slow_link(mesh: DirectedMesh,
             await asyncio.sleep(0.01)
     await asyncio.sleep(1)
     assert reader.routes == ["old", "new", "new", "new"]
+
+
+@directed
+async def test_event_does_not_overtake_notices_that_were_lost_with_a_connection(mesh: DirectedMesh) -> None:
+    writer = await mesh.node("writer")
+    reader = await Reader(await mesh.node("reader")).start()
+    await reader.node.call(reader.agent.join_group, "news")
+    sender = await writer.agent()
+    await with_old_route(writer, reader.node)
+    await writer.call(sender.publish, "news", b"")
+    await asyncio.sleep(1)
+    await slow_down(writer)
+    await put(writer, "new")
+    with holding_back(reader.node, lambda _sender, message: b"writer~" in b"".join(getattr(message, "parts", ()))):
+        await writer.call(sender.publish, "news", b"")
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(2)
+    assert reader.routes == ["old", "new"]
 
 
 @directed
@@ -421,6 +442,35 @@ async def test_durable_message_of_an_ephemeral_node_follows_its_writes(mesh: Dir
         await writer.call(writer.network.send, READER, b"", durable=True)
         await mesh.until(lambda: reader.routes, 2)
     assert reader.routes == ["new"]
+
+
+@pytest.mark.parametrize("age_s", [-86_400, 0, 20, 86_400])
+@directed
+async def test_stored_notices_count_whatever_the_clocks_say(mesh: DirectedMesh, age_s: int) -> None:
+    reader = await mesh.node("reader")
+    writer = await mesh.node("writer")
+    export = node_of(writer.network).state_host.notices.export
+    adopt = node_of(reader.network).state_host.notices.adopt
+    assert await writer.call(export) == b""
+    await with_old_route(writer, reader)
+    await slow_down(writer)
+    for number in range(500):
+        await put(writer, "", f"other/{number}")
+    await put(writer, "new")
+    stored = await writer.call(export)
+    assert len(stored) <= STORED_BYTES
+    reader.host.clock.step_wall(age_s)
+    await reader.call(adopt, stored[:-1])
+    await reader.call(adopt, stored)
+    assert await get(reader) == "new"
+
+
+def test_counters_that_a_writer_has_skipped_after_a_rollback_are_not_awaited() -> None:
+    resumed = 6 + DOTS_SKIPPED_AFTER_ROLLBACK
+    context = CausalContext({"writer~1": 5}, {"writer~1": [(resumed, resumed + 1), (resumed + 3, resumed + 3)]})
+    assert complete_up_to(context, "writer~1") == resumed + 1
+    context.cloud["writer~1"] = [(resumed + 1, resumed + 1)]
+    assert complete_up_to(context, "writer~1") == 5
 
 
 # -- many writers ------------------------------------------------------------------------------------------------------

@@ -171,6 +171,8 @@ class NoticeTable:
     ) -> None:
         known = writer.notices.get((shard, key_hash))
         if known is not None:
+            if key_hash == ANY_KEY:
+                counter = max(counter, known.counter)
             if not _supersedes(now, counter, ends_at, known):
                 return
             ends_at = max(ends_at, known.ends_at)
@@ -292,6 +294,7 @@ def without_keys(writers: Iterable[WriterNotices]) -> list[WriterNotices]:
 
 
 def _supersedes(now: float, counter: int, ends_at: float, known: KnownNotice) -> bool:
+    """Whether a notice is news. A lower counter is usually a delayed one, and must not hide the later write."""
     if counter > known.counter:
         return True
     # After a power cut, a writer uses its lost counters again. A lower one counts once the higher one has ended.
