@@ -142,7 +142,8 @@ if TYPE_CHECKING:
     from zmesh.state.documents import Document
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
-    from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
+    from zmesh.state.strong.locks import ElectedLeader, Election
+    from zmesh.state.strong.store import StrongMember, StrongStatus
     from zmesh.state.versioned import Resolution
 else:
 
@@ -159,6 +160,7 @@ _LATE_MODULES = (
     "zmesh.state.protocol.kv_store",
     "zmesh.state.api.shared_state",
     "zmesh.state.api.locks",
+    "zmesh.state.strong.locks",
     "zmesh.state.strong.store",
     "zmesh.state.versioned",
     "zmesh.state.documents",

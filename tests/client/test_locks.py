@@ -8,17 +8,19 @@ import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 import zmesh
 from tests.client.apis import Awaiting, output_of_client
+from tests.client.conftest import Worker
+from tests.support.lock_losses import WRITES, revoke
 from tests.support.real_meshes import PATIENCE_S, config, node_of
 from tests.tools.programs import soon, start_node
 from zmesh.base.system import socket_path
 from zmesh.node.clients.messages import SOCKET_NAME, nodes_directory
-from zmesh.state.strong.store import lease_in
+from zmesh.state.strong.locks import lease_in
 from zmesh.testing import inspect_node
 
 
@@ -231,3 +233,52 @@ def test_lock_that_the_policy_has_ended_names_the_missing_line(api, node, caplog
         lock.release()
     assert "in time" not in caplog.text
     assert "ttl_s" not in caplog.text
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_lost_lock_stops_the_writes_of_its_thread_only(api, node):
+    with api.coordinator.lock("door", ttl_s=1) as lock:
+        for name, write in WRITES.items():
+            write(api.state, name)
+        node.do(revoke(node.network, lock))
+        with pytest.raises(zmesh.LockLost):
+            api.state.strong("key").put(b"")
+        lock.lost()
+        for name, write in WRITES.items():
+            with pytest.raises(zmesh.LockLost, match="'door' was lost"):
+                write(api.state, name)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(api.state.counter("counter").add).result()
+    api.state.counter("counter").add()
+    assert api.state.counter("counter").value() == 3
+
+
+def test_node_refuses_the_write_of_a_client_that_does_not_know_of_its_loss_yet(make_worker):
+    node = make_worker()
+    node.serve()
+
+    async def write_late():
+        async with zmesh.AsyncClient(config(node.home, None)) as mesh, mesh.coordinator.lock("door") as lock:
+            await mesh.state.counter("count").add()
+            # The client then looks for a node that renews the lease, as it does after a restart.
+            node.stop_accepting()
+            node.do(revoke(node.network, lock))
+            node.accept()
+            assert lock.is_held
+            with pytest.raises(zmesh.LockLost):
+                await mesh.state.counter("count").add()
+
+    asyncio.run(write_late())
+
+
+def test_lock_does_not_stop_writes_to_another_mesh_or_after_its_client_is_closed(make_worker, tmp_path):
+    node = make_worker()
+    node.serve()
+    with closing(Worker(tmp_path / "other", "other", accepts_clients=True)) as other:
+        other.serve()
+        with zmesh.connect(config(other.home, None)) as elsewhere:
+            with zmesh.connect(config(node.home, None)) as mesh:
+                lock = mesh.coordinator.lock("door", ttl_s=1).acquire()
+                elsewhere.state.strong("key").put(b"")
+            lock.lost()
+            elsewhere.state.counter("count").add()

@@ -20,7 +20,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
-from zmesh.state.strong import store
+from zmesh.state.strong import locks
 
 PREFIX = "lock/printer/"
 
@@ -34,7 +34,7 @@ class Contenders:
             self.store.apply(self.store.applied + 1, GrantLease(1000))
 
     def enter(self, lease: int) -> int:
-        done = self.store.apply(self.store.applied + 1, store.enter(PREFIX, lease))
+        done = self.store.apply(self.store.applied + 1, locks.enter(PREFIX, lease))
         assert isinstance(done, TxnDone)
         return done.revision
 
@@ -48,7 +48,7 @@ class Contenders:
 
     @property
     def holder(self) -> int:
-        held = store.holder(self.waiting())
+        held = locks.holder(self.waiting())
         return held.lease if held is not None else 0
 
 
@@ -56,10 +56,10 @@ def test_they_hold_it_in_the_order_in_which_they_came() -> None:
     some = Contenders(3)
     tokens = {lease: some.enter(lease) for lease in (2, 3, 1)}
     assert some.holder == 2
-    ahead = store.ahead_of(some.waiting(), tokens[1])
+    ahead = locks.ahead_of(some.waiting(), tokens[1])
     assert ahead is not None
     assert ahead.lease == 3
-    assert store.ahead_of(some.waiting(), tokens[2]) is None
+    assert locks.ahead_of(some.waiting(), tokens[2]) is None
     some.leave(2)
     assert some.holder == 3
     some.leave(3)
@@ -99,7 +99,7 @@ def test_tokens_grow_with_each_holder(monkeypatch: pytest.MonkeyPatch) -> None:
         held = tokens_of_holders(seed)
         assert len(held) > 5
         assert held == sorted(held)
-    monkeypatch.setattr(store, "queue_position", lambda item: item.key)
+    monkeypatch.setattr(locks, "queue_position", lambda item: item.key)
     assert any(held != sorted(held) for held in map(tokens_of_holders, range(20))), "in another order they do not"
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.errors import MinorityPartition, PeerLost
+from zmesh.state.api.locks import Lock
 from zmesh.state.protocol.kv_codec import (
     DEFERRED,
     CommandResults,
@@ -26,6 +27,7 @@ from zmesh.state.strong import store as module
 from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
 from zmesh.state.strong.client.store import IN_FLIGHT, StrongClient
 from zmesh.state.strong.client.watches import WatchClient
+from zmesh.state.strong.locks import LocalLocks
 
 
 class Group:
@@ -123,8 +125,7 @@ async def test_writes_beyond_the_limit_wait_in_order_and_cancelled_ones_keep_no_
 
 
 @in_loop
-async def test_a_lease_counts_from_the_question_and_not_from_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TICK_S", 0.0)
+async def test_a_lease_counts_from_the_question_and_not_from_the_answer() -> None:
     async with Group() as group:
         group.is_slow = True
         granting = asyncio.create_task(group.client.grant(10.0, PATIENCE_S, lambda: None))
@@ -139,8 +140,7 @@ async def test_a_lease_counts_from_the_question_and_not_from_the_answer(monkeypa
 
 
 @in_loop
-async def test_a_lease_is_renewed_where_all_before_it_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TICK_S", 0.0)
+async def test_a_lease_is_renewed_where_all_before_it_are_over() -> None:
     async with Group() as group:
         for _ in range(2):
             lease = await group.client.grant(0.03, PATIENCE_S, lambda: None)
@@ -154,7 +154,7 @@ async def test_a_lease_is_renewed_where_all_before_it_are_over(monkeypatch: pyte
 @in_loop
 async def test_a_lock_whose_release_nobody_hears_is_lost() -> None:
     async with Group() as group:
-        lock = await module.Lock(group.client, "~lock/door/", 10.0, None, b"").acquire()
+        lock = await Lock(LocalLocks(group.client), "~lock/door/", 10.0, None, b"").acquire()
         group.is_slow = True
         releasing = asyncio.create_task(lock.release())
         await until(lambda: group.late, "the member was asked")

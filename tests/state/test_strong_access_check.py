@@ -35,7 +35,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
 )
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
-from zmesh.state.strong.store import enter
+from zmesh.state.strong.locks import enter
 
 READ = Act.READ
 WRITE = Act.WRITE

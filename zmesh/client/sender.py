@@ -48,6 +48,10 @@ class ReplyStream(Protocol):
 class RequestSender(Protocol):
     """Sends requests to the client's current node, and again to the next node if their ``ResendRule`` allows."""
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the program has closed the client."""
+
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         """Return the encoded result of a request."""
 
@@ -93,6 +97,9 @@ class SessionSource(Protocol):
 
     @property
     def _attachment(self) -> Attachment: ...
+
+    @property
+    def _is_closed(self) -> bool: ...
 
     def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None:
         """Open a session on an idle connection to the machine's node, or return None if that is not possible."""
@@ -211,6 +218,10 @@ class BlockingSender:
 
     def __init__(self, client: SessionSource) -> None:
         self.client = client
+
+    @property
+    def is_closed(self) -> bool:
+        return self.client._is_closed
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         return result_of(self.client, request, on_progress)

@@ -53,7 +53,7 @@ from zmesh.security.policy.rules import Act
 from zmesh.state.api.locks import LEADER, TTL_S, Locks, checked_lock_name
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.strong.access_check import LOCKS, WORK
-from zmesh.state.strong.store import Election, StrongStore, queue_position
+from zmesh.state.strong.locks import Election, LocalLocks, is_candidate, queue_position
 
 logger = logging.getLogger("zmesh.work")
 HOLDERS_TIMEOUT_S: Final = 5.0
@@ -146,7 +146,7 @@ class Coordination(Locks):
 
     def __init__(
         self,
-        store: StrongStore,
+        locks: LocalLocks,
         plane: DataPlane,
         registry: Registry,
         messenger: AgentManager,
@@ -156,13 +156,14 @@ class Coordination(Locks):
         may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
         """Internal. ``may_be_busy(node_id)`` returns whether an unresponsive node could be busy rather than dead."""
-        super().__init__(store, plane.runtime.node_id, plane.runtime.transports.pid)
+        super().__init__(locks, plane.runtime.node_id, plane.runtime.transports.pid)
         # Work relies on its lease for this long after each renewal (see ``leases.py``).
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
         self._agent_manager = messenger
         self._request_timeout_s = request_timeout_s
-        self._store = store
+        self._locks = locks
+        self._store = locks.store
         self._runtime = plane.runtime
         self._links = plane.links
         self._mailboxes = plane.mailboxes
@@ -183,7 +184,7 @@ class Coordination(Locks):
 
     def leader(self, group: str) -> Election:
         """Return the leader election with this group name. Raises ``UsageError`` if the name is invalid."""
-        return Election(self._store, f"{LEADER}/{checked_lock_name(group)}/", self._label)
+        return Election(self._locks, f"{LEADER}/{checked_lock_name(group)}/", self._label)
 
     async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
         """Return the current holders of all locks, elections and singletons.
@@ -199,7 +200,7 @@ class Coordination(Locks):
                 # This prefix also has schedules and other records. Keep only the queues of singletons.
                 items = [item for item in items if _parent_of(item.key).endswith(QUEUE)]
             # The keys of all candidates for one lock have the same parent.
-            for queue_key, candidates in groupby(items, lambda item: _parent_of(item.key)):
+            for queue_key, candidates in groupby(filter(is_candidate, items), lambda item: _parent_of(item.key)):
                 found.append(_holder_of(prefix, queue_key, list(candidates)))
         return found
 
@@ -227,7 +228,7 @@ class Coordination(Locks):
         Args:
             name: Identifies the task in the whole mesh.
             work: A coroutine function. It may take one argument, ``term``, which is the ``Lock`` that it runs under.
-                Strong writes with ``fence=term.fence`` are rejected once another node has taken over.
+                Its writes to shared state raise ``LockLost`` once the term is lost.
             ttl_s: How long the node's event loop may be blocked before another node takes over the task.
 
         Returns:
@@ -250,7 +251,7 @@ class Coordination(Locks):
 
         Args:
             interval: Seconds, or a string such as "10m". The first run is one interval after the first registration.
-            function: A coroutine function. It may take one argument, the ``Lock`` that it runs under, for fencing.
+            function: A coroutine function. It may take one argument, the ``Lock`` that it runs under.
             name: Identifies the task, and must be the same on all nodes. The default is the function's name.
             ttl_s: How long the node's event loop may be blocked before another node takes over the task.
 
@@ -295,7 +296,7 @@ class Coordination(Locks):
         singleton = Singleton(
             name,
             singleton_work,
-            self._store,
+            self._locks,
             self._processes.own,
             ttl_s,
             self._validity_s,

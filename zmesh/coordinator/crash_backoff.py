@@ -27,7 +27,8 @@ from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.state.api.locks import Lock
 from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
+from zmesh.state.strong.locks import lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore
 
 # ``SPACINGS_S[n]`` is the minimum time between the starts of two attempts, after n crashed attempts. The first delays
 # are short, because one or two crashes may be the machines' fault. The time counts from the previous start, so work

@@ -26,7 +26,8 @@ from zmesh.state.api.locks import Lock
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, KeyValue, Operation, Put, Relation, Txn
 from zmesh.state.protocol.lease_clocks import GRACE, RENEWALS
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, StrongStore, change, lease_of
+from zmesh.state.strong.locks import lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
 

@@ -1,6 +1,6 @@
 """Work that one node of the mesh does at a time: ``Coordination.singleton``, on which ``periodic.py`` is built.
 
-The nodes that offer the work queue for a lock (``zmesh.state.strong.store``). The lock's holder does the work, so
+The nodes that offer the work queue for a lock (``zmesh.state.strong.locks``). The lock's holder does the work, so
 nothing moves when a node joins. A *term* is one node's tenure of the lock, and is represented by a ``Lock`` object. A
 *step* of the work is the code between two suspensions of its coroutine.
 
@@ -44,10 +44,13 @@ from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.leases import AdaptiveLease
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.state.api.locks import Lock, checked_lock_name, checked_lock_ttl
+from zmesh.state.api.held_locks import Hold
+from zmesh.state.api.locks import Lock, checked_lock_name, checked_lock_ttl, describe_lock
+from zmesh.state.fencing import RENEWAL_POLL_S
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 from zmesh.state.protocol.lease_clocks import GRACE
 from zmesh.state.strong.access_check import WORK
+from zmesh.state.strong.locks import LocalLocks, backend_of, read_holder
 from zmesh.state.strong.store import ANSWER_S, RELEASE_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
@@ -60,8 +63,6 @@ VALIDITY_FRACTION: Final = 0.3
 QUEUE: Final = "/queue"
 # The holder checks at this interval whether its lease has been renewed.
 LEASE_CHECK_S: Final = 0.1
-# Work that waits for a late renewal checks more often, so that it continues promptly.
-RENEWAL_POLL_S: Final = LEASE_CHECK_S / 5
 # The work is cancelled after this many failed checks in a row. Declaring a node dead takes longer than that.
 MAX_FAILED_CHECKS: Final = 18
 # A node waits this long before it retries an unreachable Raft store.
@@ -108,7 +109,7 @@ class Singleton:
         self,
         name: str,
         duty: SingletonWork,
-        store: StrongStore,
+        locks: LocalLocks,
         own: Callable[[], str],
         ttl_s: float,
         trust_s: float,
@@ -129,7 +130,8 @@ class Singleton:
         self.is_offered = True
         """Internal. True until the singleton is stopped."""
         self._work = duty
-        self._store = store
+        self._locks = locks
+        self._store = locks.store
         self._own_process = own
         self._ttl_s = checked_lock_ttl(ttl_s)
         self._validity_s = min(trust_s, self._ttl_s)
@@ -145,12 +147,12 @@ class Singleton:
         self._competing_task: asyncio.Task[None] | None = None
         # This is resolved when the first attempt to join the queue has succeeded or failed.
         self._registered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._revoker = PredecessorRevoker(self.name, store, is_gone, self._tasks)
+        self._revoker = PredecessorRevoker(self.name, locks.store, is_gone, self._tasks)
         self._restart_backoff = RestartBackoff(self.name, incidents)
 
     async def node(self) -> str | None:
         """Return the node that runs the task, or is about to. Raises ``MinorityPartition``."""
-        first = await self._store.holder(self._queue, ANSWER_S)
+        first = await read_holder(self._store, self._queue, ANSWER_S)
         return None if first is None else node_of(first)
 
     async def stop(self) -> None:
@@ -227,7 +229,7 @@ class Singleton:
             # Read the identity each time, because it changes if the node takes a new incarnation.
             own = self._own_process().encode()
             term = Lock(
-                self._store,
+                self._locks,
                 self._queue,
                 self._ttl_s,
                 timeout_s=None,
@@ -302,6 +304,8 @@ class Singleton:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         ending = asyncio.Event()
         leased_work = while_held(partial(self._work.run, ending=ending), term)
+        hold = Hold(describe_lock(self._queue), backend_of(term), term.fence)
+        hold.begin()
         # Unsupervised: the loop below returns its failure.
         work = asyncio.get_running_loop().create_task(leased_work, name=f"zmesh {self.name}")
         self.is_running = True
@@ -323,8 +327,14 @@ class Singleton:
                 failed_checks = 0 if is_renewed else failed_checks + 1
         finally:
             ending.set()
+            # A thread or task that survives the work's cancellation must not write beside the next holder. Those that
+            # failed work leaves behind are free, because the work may rely on them when it restarts.
+            has_failed_in_time = work.done() and _failure_of(work) is not None and term.is_held
             work.cancel()
-            await finished(self._end_term(work, term, adapting))
+            try:
+                await finished(self._end_term(work, term, adapting))
+            finally:
+                hold.end(is_intact=has_failed_in_time)
             self.is_running = False
         return None
 

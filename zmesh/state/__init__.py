@@ -16,6 +16,7 @@ docs/design/10-shared-state.md the design.
 - ``notices``: lets the receiver of a message read what its sender has written
 - ``consistency``: how each consistency level reads and writes
 - ``causal_history``: the writes that a node has seen at the level CAUSAL, and their announcement to other nodes
+- ``fencing``: refuses the writes of a task that has lost its lock
 - ``lost_writes``: gives up CAUSAL writes that were lost with their writer
 - ``large_values``: writes the large values of jobs and actors in chunks, and deletes unused chunks
 - ``budget``: how full the Raft store or etcd is, and when new work is refused

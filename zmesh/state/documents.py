@@ -15,6 +15,8 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, MessageTooLarge, MinorityPartition, NetworkError, UsageError
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.codec import VALUE_BYTES
+from zmesh.state.api.held_locks import Hold, current_holds, raise_if_lost
+from zmesh.state.fencing import confirm_locks
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import ItemKind, Shard
 from zmesh.state.weak.store import WeakStore
@@ -49,14 +51,17 @@ class Document:
         self._doc: pycrdt.Doc[Any] | None = None
         self._subscription: Any = None
         self._following: asyncio.Task[None] | None = None
-        # If an error has ended ``_follow``, which applies other nodes' changes, it is raised at the end of the block.
-        self._follow_error: NetworkError | None = None
+        # An error of ``_follow`` or ``_write_when_renewed`` is raised at the end of the block.
+        self._background_error: NetworkError | None = None
         # The document already has the updates with these dots.
         self._seen: dict[Dot, None] = {}
         # This is true while stored updates are applied, so that they are not shared again.
         self._is_applying = False
         # This holds a change that was too large to share, merged with all later ones, which depend on it.
         self._unshared = b""
+        # These locks guard a change in ``_unshared``, and one of them is lost or waits for its renewal.
+        self._unconfirmed: list[Hold] = []
+        self._confirming: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> pycrdt.Doc[Any]:
         """Open the document. Raises ``ConfigurationError`` without pycrdt, and ``UsageError`` if it is open already."""
@@ -74,6 +79,7 @@ class Document:
         self._doc = doc
         self._seen = {}
         self._unshared = b""
+        self._unconfirmed = []
         try:
             self._apply(await self._store.readable(self._use, self.key), doc)
         except BaseException:
@@ -93,10 +99,12 @@ class Document:
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait((self._following,))
-        follow_error = self._follow_error
-        self._follow_error = None
-        if follow_error is not None:
-            raise follow_error
+        if self._confirming is not None:
+            await asyncio.wait((self._confirming,))
+        background_error = self._background_error
+        self._background_error = None
+        if background_error is not None:
+            raise background_error
 
     async def _follow(self, doc: pycrdt.Doc[Any]) -> None:
         event = self._store.watchers.add(self.key)
@@ -111,7 +119,7 @@ class Document:
                         return
         except NetworkError as error:
             logger.warning("the shared document %r no longer receives changes from other nodes: %s", self.key, error)
-            self._follow_error = error
+            self._background_error = error
         finally:
             self._use.watchers -= 1
             self._store.watchers.remove(self.key, event)
@@ -148,6 +156,28 @@ class Document:
                 "are replicated: reopen the document, and make the change in smaller parts"
             )
         self._unshared = update  # If the write fails, the next one includes this change.
+
+        # Later changes depend on one that a lost lock has stopped, so they are refused too, until the next opening.
+        holds = dict.fromkeys((*self._unconfirmed, *current_holds()))
+        self._unconfirmed[:] = [hold for hold in holds if hold.is_guarding and not hold.is_held]
+        raise_if_lost(self._unconfirmed)
+        if not self._unconfirmed:
+            self._write_unshared()
+        elif self._confirming is None or self._confirming.done():
+            self._confirming = self._store.tasks.spawn(self._write_when_renewed(), f"document {self.key}")
+
+    async def _write_when_renewed(self) -> None:
+        """Share the changes that were made while a renewal was late, because an observer cannot wait for it."""
+        try:
+            await confirm_locks(self._unconfirmed)
+            self._unconfirmed.clear()
+            if self._unshared:
+                self._write_unshared()
+        except NetworkError as error:
+            self._background_error = error
+
+    def _write_unshared(self) -> None:
+        update = self._unshared
         shard = self._store.shard(self._use)
         replaced = _updates_to_merge(self._updates(shard))
         if replaced:

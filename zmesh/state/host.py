@@ -27,6 +27,7 @@ from zmesh.state.notices import Notices
 from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.state import State
 from zmesh.state.storage import StateHome
+from zmesh.state.strong.locks import LocalLocks
 from zmesh.state.strong.members import Announce
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.service import StrongService
@@ -98,6 +99,7 @@ class StateHost:
             is_only_machine=home.is_alone,
             is_ephemeral=is_on_ephemeral,
         )
+        self.locks = LocalLocks(raft_store, self.notices)
         self._is_in_full_epoch = False
         self.weak.replicator.on_placement.append(self._announce_epoch)
         # ``past`` has the CAUSAL writes that this node has seen, and the announcer sends it ahead of messages.
@@ -173,6 +175,7 @@ class StateHost:
             runtime.least_wait_s,
             runtime.timers,
             self._home_names,
+            home.identity.mesh_id,
         )
 
     @property

@@ -20,7 +20,6 @@ from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, se
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.basis import BLIND, Basis
 from zmesh.state.api.codec import converted
-from zmesh.state.api.held_locks import unguarded
 from zmesh.state.api.retries import RetryQueue, TaskSignal
 from zmesh.state.api.shared_state import STRONG
 from zmesh.state.api.strong_keys import KeyChange
@@ -112,10 +111,9 @@ class LocalState:
         """Write to the Raft store, and leave a marker that sends the other levels there, and wakes their watches."""
         written = await self._levels[STRONG].put(state, basis, ttl_s, timeout_s)
         marker = DistributedState(state_id=state.state_id, agent_id=0, consistency_level=STRONG)
-        with unguarded():
-            use = self.weak.use_of(state.state_id)
-            shard = await self.weak.writable(use, state.state_id, (state.state_id, None))
-            self.versioned.put(shard, marker, BLIND)
+        use = self.weak.use_of(state.state_id)
+        shard = await self.weak.writable(use, state.state_id, (state.state_id, None))
+        self.versioned.put(shard, marker, BLIND)
         return written
 
     def _encrypt(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
@@ -159,8 +157,7 @@ class LocalState:
             if markers:
                 shard = self.weak.shard(use)
                 has_new_marker = not set(self.versioned.markers(shard, key)) <= set(markers)
-                with unguarded():
-                    shard.remove(key, markers if has_new_marker else list(shard.items(key)))
+                shard.remove(key, markers if has_new_marker else list(shard.items(key)))
                 self.weak.wrote(use, key)
         if self._pacer.must_yield_after_write:
             await self._pacer.pause()

@@ -195,3 +195,29 @@ async def test_periodic_work_runs_once_in_the_mesh_and_continues_elsewhere(home:
         await first.stop()
         await until(lambda: runs[-1] == "b", "the other node continues")
         assert runs == sorted(runs)
+
+
+@in_loop
+async def test_holders_of_a_lock_and_jobs_read_the_weak_writes_before_them(home: Path, strong: str | None) -> None:
+    @zmesh.function(durable=True)
+    async def add_in_job(context: zmesh.Context) -> None:
+        await add(context.network)
+
+    async def add(node: zmesh.AgentNetwork) -> None:
+        total = node.state.key("total", int)
+        await total.put((await total.get() or 0) + 1)
+
+    async def take_turns(node: zmesh.AgentNetwork) -> None:
+        for _ in range(5):
+            async with node.coordinator.lock("total"):
+                await add(node)
+                await (await node.remote(add_in_job).spawn()).result()
+                await add(node)
+
+    async with Mesh(home) as mesh:
+        worker, *nodes = [await mesh.node(name, strong=strong) for name in "abc"]
+        await worker.serve(add_in_job)
+        await asyncio.gather(*map(take_turns, nodes))
+        async with worker.coordinator.lock("total"):
+            assert await worker.state.key("total", int).get() == 30
+        assert await worker.coordinator.holders() == []

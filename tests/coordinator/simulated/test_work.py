@@ -60,7 +60,8 @@ async def offer_singleton(
     incidents = IncidentLog(print)
     attempts = CrashBackoff("w", store, lambda: network.node_id, lambda _process: False, lambda: 0, incidents)
     duty = singletons.ContinuousWork(lambda _term: work(), store, attempts, incidents)
-    one = Singleton("w", duty, store, lambda: network.node_id, TTL_S, VALIDITY_S, is_gone, incidents, Tasks(incidents))
+    locks = node_of(network).state_host.locks
+    one = Singleton("w", duty, locks, lambda: network.node_id, TTL_S, VALIDITY_S, is_gone, incidents, Tasks(incidents))
     one.begin()
     return one
 

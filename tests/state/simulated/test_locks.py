@@ -12,7 +12,7 @@ from zmesh.base.records import MemberEvent, MemberEventKind, StrongPart, VoterPr
 from zmesh.coordinator.processes import MAX_REVOKERS
 from zmesh.node.network import node_of
 from zmesh.state.strong.client.held_leases import HeldLeases
-from zmesh.state.strong.store import LONG_WAIT_S, lease_in
+from zmesh.state.strong.locks import LONG_WAIT_S, lease_in
 
 
 async def settled_pair(mesh):

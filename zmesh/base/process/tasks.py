@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.lock_context import context_without_locks
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
 # Supervised work is restarted after these delays, in seconds.
@@ -115,7 +116,7 @@ class Tasks:
 
     A bare asyncio task that nobody awaits fails silently, and may outlive its owner. A task started here is reported as
     an incident if it fails, and cancelled by ``close``. ``spawn`` runs a coroutine once; ``supervise`` restarts it
-    after each failure.
+    after each failure. Neither inherits the locks of the program's task that has caused the start.
     """
 
     def __init__(self, incidents: IncidentLog) -> None:
@@ -130,7 +131,7 @@ class Tasks:
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
         """Run a coroutine once, such as one answer or one step. Use ``supervise`` for work that must keep running."""
         name = name or getattr(work, "__qualname__", "task")
-        task = asyncio.get_running_loop().create_task(work, name=f"zmesh {name}")
+        task = context_without_locks().run(asyncio.get_running_loop().create_task, work, name=f"zmesh {name}")
         self._running[task] = None
         task.add_done_callback(self._ended)
         return task

@@ -22,7 +22,7 @@ from zmesh.base.system import clock_with_sleep
 from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
 from zmesh.errors import LockLost, NetworkError, PeerLost, Refused, RequestTimeout, UsageError
 from zmesh.node.clients.messages import Op, Options, decode
-from zmesh.node.clients.state_messages import state_request
+from zmesh.node.clients.state_messages import LeaseReport, state_request
 from zmesh.state.api.locks import IN_USE, Locks, LockSettings
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import FIRST_VALUE_S
@@ -87,10 +87,10 @@ class _Lease(Struct):
                 item = None
             if item is None:
                 return clock() < self.ends_at
-            fence, ends_at = decode(item, type=tuple[Fence, float])
-            if fence != self.fence:
+            report = decode(item, type=LeaseReport)
+            if report.fence != self.fence:
                 return False
-            self.ends_at = ends_at
+            self.ends_at = report.ends_at
             self.is_resuming = False
         return False
 
@@ -112,6 +112,7 @@ class AttachedLock:
         self.clock = clock_with_sleep()
         self.fence: Fence | None = None
         self.fencing_token = 0
+        self.mesh_id = ""
         self._sender = sender
         self._settings = settings
         # The prefix of the lock's keys has the form "KIND/NAME/".
@@ -139,8 +140,16 @@ class AttachedLock:
         return lease.ends_at
 
     @property
+    def is_held(self) -> bool:
+        return self.clock() < self.held_until
+
+    @property
     def is_lost(self) -> bool:
         return not self.held_until
+
+    @property
+    def is_closed(self) -> bool:
+        return self._sender.is_closed
 
     def why_denied(self) -> str:
         return self._denial
@@ -161,12 +170,14 @@ class AttachedLock:
             # A node that has to wait adds a key to the lock's queue, and names that key in a progress report. Store
             # it in the request: if the node dies and the request is sent again, the next node deletes the stale key.
             stream = self._sender.open(request, lambda queued: request.arguments.update(replaces=queued.text))
-            fence, ends_at = await self._wait_for_grant(stream)
+            grant = await self._wait_for_grant(stream)
+            fence = grant.fence
             lost_fences.discard(fence)
             self._denial = ""
             self.fence = fence
             self.fencing_token = fence.revision
-            self._lease = _Lease(fence, ends_at, os.getpid())
+            self.mesh_id = grant.mesh_id
+            self._lease = _Lease(fence, grant.ends_at, os.getpid())
 
             tracker = self._track_lease(stream, self._lease)
             if isinstance(self._sender, BlockingSender):
@@ -180,8 +191,8 @@ class AttachedLock:
                 await stream.aclose()
             raise
 
-    async def _wait_for_grant(self, stream: ReplyStream) -> tuple[Fence, float]:
-        """Wait until the node has the lock. Returns the fence, and the time at which the lease ends."""
+    async def _wait_for_grant(self, stream: ReplyStream) -> LeaseReport:
+        """Wait until the node has the lock."""
         timeout_s = self._settings.timeout_s
         wait_s = None
         if timeout_s is not None:
@@ -194,7 +205,7 @@ class AttachedLock:
             raise RequestTimeout(f"the lock {self._name!r} was not acquired within {timeout_s:g} s") from None
         if item is None:
             raise LockLost(f"the lock {self._name!r} was lost while it was being acquired: try again")
-        return decode(item, type=tuple[Fence, float])
+        return decode(item, type=LeaseReport)
 
     # -- the tracker ---------------------------------------------------------------------------------------------------
 

@@ -40,7 +40,8 @@ from zmesh.errors import LeaseGone, NetworkError
 from zmesh.state.api.locks import Lock
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
-from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
+from zmesh.state.strong.locks import LocalLocks, lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore
 
 logger = logging.getLogger("zmesh.work")
 
@@ -145,7 +146,12 @@ class KeyedHost:
             prefix = f"{self._table.prefix}node/{self._entry.process}/"
             entry = msgspec.msgpack.encode(self._entry)
             term = Lock(
-                self._store, prefix, self._ttl_s, timeout_s=None, value=entry, trust_s=self._entry.min_validity_s
+                LocalLocks(self._store),
+                prefix,
+                self._ttl_s,
+                timeout_s=None,
+                value=entry,
+                trust_s=self._entry.min_validity_s,
             )
             try:
                 await term.acquire()

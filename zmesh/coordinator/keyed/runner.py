@@ -39,9 +39,11 @@ from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import CUT_OFF, MinorityPartition, UsageError
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.state.api.held_locks import Hold
 from zmesh.state.api.locks import Lock
 from zmesh.state.api.strong_keys import Fence, StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.strong.locks import backend_of
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.work")
@@ -267,6 +269,7 @@ class KeyedRunner:
     ) -> None:
         self.states = KeyedStates(store, table)
         self._name = table.name
+        self._hold_name = f"this node's lease for the keys of {table.name!r}"
         self._factory = factory
         self._store = store
         self._incidents = runtime.incidents
@@ -462,6 +465,8 @@ class KeyedRunner:
 
         If the runner itself cuts the turn short, the caller gets ``MinorityPartition``, or no reply during a shutdown.
         """
+        hold = Hold(self._hold_name, backend_of(term), running.slot.fence)
+        hold.begin()
         try:
             return _encode_answer(await turn.run(LeasedWork(work, term)))
         except (asyncio.CancelledError, TurnAbandoned) as error:
@@ -479,6 +484,7 @@ class KeyedRunner:
             self._report_failure(running, error)
             raise
         finally:
+            hold.end(is_intact=not term.is_lost and running.slot.fence is not None)
             self._end_turn(running, turn)
 
         # Only a handler that was ended during a shutdown gets here. Wait forever instead of replying, so that the

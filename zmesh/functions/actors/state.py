@@ -13,9 +13,9 @@ that only reads a new actor stores nothing, so looking up unknown keys does not 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from functools import (
     cached_property,  # noqa: TID251  # to recognize those of users
-    partial,
 )
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -31,8 +31,8 @@ from zmesh.serialization.graph import CLASS_DEFAULTS, Record, Type
 from zmesh.serialization.unknown_fields import Fields, UnknownFields, visit_records
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
-from zmesh.state.strong.store import change
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, TxnDone
+from zmesh.state.strong.store import Transactor, change
 
 # The first bytes of MessagePack's maps and arrays that have items.
 _NON_EMPTY_CONTAINERS: Final = frozenset({*range(0x81, 0x90), *range(0x91, 0xA0), *range(0xDC, 0xE0)})
@@ -196,7 +196,11 @@ class ActorState:
         is_current = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, self._revision)
         operation = Put(key, PACKED_MARK + data) if data else Delete(key)
         fence = self._value.fence
-        commit = partial(change, compares=(is_current,), operations=(operation,), timeout_s=TIMEOUT_S, fence=fence)
+        fences = () if fence is None else (fence,)
+
+        def commit(writer: Transactor) -> Awaitable[TxnDone]:
+            return change(writer, (is_current,), (operation,), TIMEOUT_S, *fences)
+
         try:
             done = await states.run_write(operation, commit)
         except BaseException:

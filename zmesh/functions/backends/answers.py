@@ -15,7 +15,7 @@ from typing import Final
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, MessageTooLarge, UnknownJob, WrongJobState
-from zmesh.functions.jobs.records import absent, item_at, unchanged
+from zmesh.functions.jobs.records import absent, encode_answer, item_at, unchanged
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.store import JobStore
@@ -38,6 +38,7 @@ async def answer_question(store: JobStore, job_id: str, data: bytes, question_id
     open_question_id = record.question_id
     has_workers = store.has_workers
     answer_key = f"{store.keys.data(record)}{JOB_ANSWER}{open_question_id}"
+    answer = encode_answer(data, store.notices.export())
     # A large answer is stored in chunks. Its key then holds only the reference to them.
     async with aclosing(ChunkWriter(store.strong, lambda _, reference: reference)) as writer:
         while True:
@@ -50,7 +51,7 @@ async def answer_question(store: JobStore, job_id: str, data: bytes, question_id
                     f"job {job_id!r} is now waiting for an answer to another question: {record.question!r:.200}"
                 )
             conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
-            writes = Put(answer_key, data), Put(store.keys.answered, job_id.encode())
+            writes = Put(answer_key, answer), Put(store.keys.answered, job_id.encode())
             otherwise = Get(status.key), Get(answer_key)
             done = await writer.transact(Txn(conditions, writes, otherwise), store.timeout_s)
             if done.succeeded:
@@ -93,7 +94,8 @@ async def answer_early(store: JobStore, job_id: str, data: bytes, question_id: s
             absent(answer_key),
             Compare(counter_key, CompareTarget.VERSION, Relation.LESS, MAX_EARLY_ANSWERS),
         )
-        writes = Put(answer_key, data), Put(counter_key, b""), Put(store.keys.answered, job_id.encode())
+        answer = encode_answer(data, store.notices.export())
+        writes = Put(answer_key, answer), Put(counter_key, b""), Put(store.keys.answered, job_id.encode())
         otherwise = Get(answer_key), Get(counter_key)
         done = await store.strong.transact(Txn(conditions, writes, otherwise), store.timeout_s)
         if done.succeeded:

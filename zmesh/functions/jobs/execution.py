@@ -291,6 +291,7 @@ class Execution(JobInvocation):
         """
         record = self.record
         values = self._journal.load(data)
+        self._store.adopt_notices(values)
         self._output.load(values)
         self._earlier_attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         if record.missing_function:

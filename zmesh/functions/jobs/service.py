@@ -262,7 +262,8 @@ class JobService:
     def _store(self, function: str) -> IndexedJobStore:
         store = self._stores.get(function)
         if store is None:
-            store = IndexedJobStore(function, self._strong, self._processes, self._catalog, self._runtime)
+            notices = self._node.state_host.notices
+            store = IndexedJobStore(function, self._strong, self._processes, self._catalog, self._runtime, notices)
             self._stores[function] = store
             self._newest_stores.append(store)
         return store

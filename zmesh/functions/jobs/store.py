@@ -88,6 +88,7 @@ from zmesh.functions.jobs.status import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.state.budget import UsageWarning
 from zmesh.state.large_values import ChunkWriter
+from zmesh.state.notices import Notices
 from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import (
     Compare,
@@ -100,7 +101,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
-from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOB_STEP, from_caller
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOB_NOTICES, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
 
 # This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
@@ -177,10 +178,12 @@ class JobStore(ABC):
         processes: ProcessDirectory,
         catalog: Catalog,
         runtime: NodeRuntime,
+        notices: Notices,
     ) -> None:
         self.function = function
         self.strong = strong
         self.runtime = runtime
+        self.notices = notices
         self.keys = JobKeys(function)
         budget = strong.budget
         self.backlog = JobBacklog(function, self.keys, budget.function_limit_bytes, budget.function_limit_setting)
@@ -204,6 +207,20 @@ class JobStore(ABC):
         """Record that a job's status changed at ``revision``. Later ``JobIndex`` queries will include that change."""
         self.latest_revision = max(self.latest_revision, revision)
 
+    def notice_writes(self, record: JobRecord) -> tuple[Put, ...]:
+        """The write, if any is needed, that lets the job's next attempt read what this node has written."""
+        notices = self.notices.export()
+        if not notices:
+            return ()
+        # An attempt has adopted the notices that it replaces. Whoever retries a job has not, and so uses a new key.
+        return (Put(f"{self.keys.data(record)}{JOB_NOTICES}{record.earlier_retries}", notices),)
+
+    def adopt_notices(self, data: Mapping[str, bytes]) -> None:
+        """Adopt what ``notice_writes`` has stored among a job's data, whose keys are given without their prefix."""
+        for name, value in data.items():
+            if name.startswith(JOB_NOTICES):
+                self.notices.adopt(value)
+
     # -- spawning ------------------------------------------------------------------------------------------------------
 
     async def spawn(
@@ -224,11 +241,11 @@ class JobStore(ABC):
             job_id = job_id or record.uid
             # A child job reserves nothing from the store's size budget.
             size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
-            write = self._put_arguments(record, arguments)
+            writes = self._put_arguments(record, arguments), *self.notice_writes(record)
             try:
                 with await self.strong.budget.admit(size, self.timeout_s) as refusal:
                     if not refusal:
-                        is_new = await self._enqueue(job_id, record, _NO_STATUS, (write,), parent)
+                        is_new = await self._enqueue(job_id, record, _NO_STATUS, writes, parent)
                         return job_id, is_new
                 # The store is full, but that is no error if the job already exists.
                 if await self.value(self.keys.status + job_id) is None:
@@ -426,6 +443,7 @@ class JobStore(ABC):
         if status is None or record is None:
             raise UnknownJob(f"{self.function} has no job {job_id!r}: {RETENTION_RULE}")
         self.record_revision(status.mod_revision)
+        self.notices.adopt(record.notices)
         return record, status
 
     # -- the status that users see -------------------------------------------------------------------------------------
@@ -753,8 +771,10 @@ class JobStore(ABC):
             concurrency_key="",
             missing_function="",
             wakes_ms=0 if record.starts else record.start_ms,
+            notices=b"",
         )
-        return await self._enqueue(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)
+        writes: list[Operation] = [Delete(self.keys.end_key(record)), *self.notice_writes(queued)]
+        return await self._enqueue(job_id, queued, status.mod_revision, writes, parent)
 
     async def unblock(self, job_id: str) -> None:
         """Let a blocked job continue, although its code no longer matches its history. Raises ``WrongJobState``."""

@@ -31,6 +31,7 @@ from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
+from zmesh.base.process.lock_context import context_without_locks
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters
 from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
@@ -305,7 +306,7 @@ class EagerStarter:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         # All handlers begin with this context, and not with that of another handler, which may have started them.
-        self._context = contextvars.copy_context()
+        self._context = context_without_locks()
         self._context.run(OVERDRAWN.set, 0)
         self._context.run(OWNER.set, None)
         self.node = object()  # This distinguishes the handlers of several nodes in one process.

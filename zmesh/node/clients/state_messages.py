@@ -19,6 +19,22 @@ from zmesh.state.protocol.crdt import ItemKind
 MIN_NODE_WAIT_S: Final = 2.0
 
 
+class LeaseReport(Struct, array_like=True):
+    """What a node tells its client when it has acquired a lock for it, and after each renewal."""
+
+    fence: Fence
+    ends_at: float
+    mesh_id: str
+
+
+class ClientLock(Struct, array_like=True):
+    """A lock under which a client writes."""
+
+    name: str
+    mesh_id: str
+    fence: Fence
+
+
 class StateArguments(Struct, omit_defaults=True):
     """The arguments of any operation on shared state or a lock. Each operation uses only some of the fields.
 
@@ -36,6 +52,8 @@ class StateArguments(Struct, omit_defaults=True):
     readers: Any = None
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     fence: Fence | None = None
+    locks: list[ClientLock] = []
+    """The locks of the task or thread that writes, with the innermost last."""
     since: int | None = None
     """Where the watch of a strong key begins."""
     ttl_s: Any = None

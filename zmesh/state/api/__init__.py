@@ -10,6 +10,7 @@ clients import these modules, so they must import neither asyncio nor a store.
 - ``basis``: what a write is based on, which tells an update from an overwrite
 - ``retries``: the order in which conflicting transactions run again
 - ``locks``: ``Locks``, which is ``mesh.coordinator`` on a client, and ``Lock``
+- ``held_locks``: the locks of the current task, which guard its writes
 - ``codec``: how values are converted for storage
 - ``timeouts``: the timeouts of operations and watches
 """

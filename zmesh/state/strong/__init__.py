@@ -5,7 +5,8 @@ them elect the leader, and a write is committed once a majority of them has it. 
 requests to the leader. The group is created on first use, and the leader chooses the members itself. An external etcd
 can replace the group. Raft and the key-value state machine are in ``state/protocol``.
 
-- ``store``: the ``StrongStore`` interface, the local backends of strong keys and locks, and elections
+- ``store``: the ``StrongStore`` interface, and the local backend of strong keys
+- ``locks``: locks and elections
 - ``service``: ``StrongService``, which assembles the following parts on a node, and routes their messages
 - ``client/``: sends requests to the leader, with retries and sessions
 - ``availability``: whether a majority of the voters is up, and which machines to start if not

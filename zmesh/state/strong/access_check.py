@@ -65,8 +65,9 @@ LOCKS: Final = ("~lock/", "~leader/", WORK)
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
 # These name the keys of a job's data, as in "~job/FUNCTION/data/JOB_UID/arguments". A trailing space is followed by the
-# id of a question or a step.
+# id of a question or a step, or by a number.
 JOB_ARGUMENTS = "arguments"
+JOB_NOTICES = "notices "
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
 # A node that is allowed to call a function may write keys with these prefixes, under "~job/FUNCTION/".
@@ -331,7 +332,8 @@ def _needs_of_job_key(act: Act, key: str, put: Put | None = None) -> Iterator[Ne
         is_open_to_callers = put.value.startswith(CALLERS_STATES)
     else:
         data = data_name(key)
-        is_open_to_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
+        is_callers_data = data == JOB_ARGUMENTS or data.startswith((JOB_ANSWER, JOB_NOTICES))
+        is_open_to_callers = is_callers_data or remainder.startswith(CALLERS_KEYS)
     needed_act = Act.ASK if is_open_to_callers else Act.OFFER
     yield needed_act, name or remainder or ANYTHING
 

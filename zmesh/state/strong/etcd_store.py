@@ -202,7 +202,7 @@ class EtcdStore(StrongStore):
         least_wait_s: float = 0.0,
         incidents: IncidentLog | None = None,
     ) -> None:
-        super().__init__(clock, incidents)
+        super().__init__(clock, incidents, mesh_id)
         # The HTTP client of etcd's JSON gateway has nothing to do with ``zmesh.gateway``.
         self.gateway = EtcdClient(address, clock, UNANSWERED_SUFFIX, least_wait_s)
         self._keys = KeySpace(mesh_id)

@@ -194,6 +194,13 @@ class JobJournal:
         self.data_bytes += len(value)
         return Put(self.prefix + name, value)
 
+    def notice_writes(self) -> tuple[Put, ...]:
+        """Return the write that lets later attempts read what this one has written, since they will skip its steps."""
+        writes = self._claim.notice_writes()
+        for write in writes:
+            self.keys[write.key] = None
+        return writes
+
     def add(self, *writes: Write, is_outcome: bool = False) -> Group:
         """Queue writes that belong in one transaction."""
         # A cancellation drops only the outcomes that were queued before it. Those of later cleanup code are stored.
@@ -232,7 +239,7 @@ class JobJournal:
             while self._groups_written < target:
                 count, writes = self._prepare_batch()
                 # If a cancellation of the job comes first, the batch is built again, without the dropped outcomes.
-                is_stored = await self._claim.write(*writes)
+                is_stored = await self._claim.write(*writes, *self.notice_writes())
                 if is_stored:
                     for _ in range(count):
                         self._groups.popleft()

@@ -35,6 +35,7 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
 from zmesh.functions.context import Invocation, Question
+from zmesh.functions.jobs.records import decode_answer
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
@@ -365,8 +366,10 @@ class InputOperation(Work):
             # A validator of the answer may have crashed the last worker. If it crashes this one, that must count
             # against the job, which it does not while the job is stored as suspended.
             await _store_as_running(attempt)
+        answer, notices = decode_answer(stored.value)
+        attempt.context.store.notices.adopt(notices)
         try:
-            return stored.value, self._decode(stored.value)
+            return answer, self._decode(answer)
         except Mismatch as error:
             complaint = encodable(str(error)[:MAX_TEXT_CHARS])
         if claim.record.question_id == self._id:

@@ -245,7 +245,7 @@ def attempt_end_writes(
     summary = replace(
         latest_attempt(attempt.claim.record), outcome=outcome, ended_ms=attempt.runtime.wall_ms(), **error
     )
-    writes = [put_attempt(attempt.journal.prefix, summary), *log.close()]
+    writes = [put_attempt(attempt.journal.prefix, summary), *log.close(), *attempt.journal.notice_writes()]
     data_bytes = (attempt.journal.data_bytes or record.data_bytes) + sum(len(write.value) for write in writes)
     return replace(record, began_ms=0, data_bytes=data_bytes), writes
 
@@ -254,7 +254,7 @@ async def _end_job(
     attempt: AttemptContext, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
 ) -> TxnDone | None:
     """Store the job's final status. Returns None if this worker no longer owned the job."""
-    record = replace(record, changed_ms=attempt.runtime.wall_ms())
+    record = replace(record, changed_ms=attempt.runtime.wall_ms(), notices=attempt.context.store.notices.export())
     ending = attempt.context.store.keys.end_writes(
         attempt.claim.job_id, record, size, has_data=has_data, has_log=has_log
     )

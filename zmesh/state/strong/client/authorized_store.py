@@ -29,7 +29,7 @@ class AuthorizedStore(StrongStore):
 
     def __init__(self, store: StrongStore, own: str, access: AccessControl) -> None:
         """``own`` is the name of this node, whose rights are checked."""
-        super().__init__(store.clock)
+        super().__init__(store.clock, mesh_id=store.mesh_id)
         self.held_leases = store.held_leases
         self.budget = store.budget
         self.compacts_by_age = store.compacts_by_age

@@ -52,6 +52,8 @@ REVOKE_RETRY_S: Final = 0.5
 # These take lease ids, or one id, and a timeout in seconds. ``Renew`` returns the ids that were renewed.
 Renew = Callable[[list[int], float], Awaitable[Sequence[int]]]
 Revoke = Callable[[int, float], Awaitable[None]]
+# A write that must precede the revocation of a lease. It takes a timeout in seconds, and may be repeated.
+LastWrite = Callable[[float], Awaitable[None]]
 
 
 class _Holding(msgspec.Struct):
@@ -105,6 +107,10 @@ class HeldLeases:
     def __len__(self) -> int:
         return len(self._held)
 
+    @property
+    def is_closed(self) -> bool:
+        return self._revoker.is_closed
+
     # -- adding and ending leases --------------------------------------------------------------------------------------
 
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
@@ -135,14 +141,14 @@ class HeldLeases:
         self._polled.pop(lease_id, None)
         self._names.pop(lease_id, None)
 
-    def end_soon(self, lease_id: int) -> None:
+    def end_soon(self, lease_id: int, last_write: LastWrite | None = None) -> None:
         """Revoke a lease that is no longer relied on, as soon as the store answers.
 
         Otherwise others could wait for it long after a partition, since a new leader gives each lease its full time
         again.
         """
         self.stop_renewing(lease_id)
-        self._revoker.add(lease_id)
+        self._revoker.add(lease_id, last_write)
 
     def is_ending(self, lease_id: int) -> bool:
         """Whether this node is still trying to revoke a lease."""
@@ -324,22 +330,24 @@ class _LeaseRevoker:
     """Revokes leases one at a time, and retries while the store is unavailable. Its task runs while any is pending."""
 
     def __init__(self, revoke: Revoke, tasks: Tasks) -> None:
-        # This ordered set has the lease that is being revoked, and those behind it.
-        self.pending: dict[int, None] = {}
+        # This has the lease that is being revoked, and those behind it.
+        self.pending: dict[int, LastWrite | None] = {}
         self.is_closed = False
         self._revoke = revoke
         self._tasks = tasks
         self._revoking: asyncio.Task[None] | None = None
 
-    def add(self, lease_id: int) -> None:
-        self.pending[lease_id] = None
+    def add(self, lease_id: int, last_write: LastWrite | None) -> None:
+        self.pending[lease_id] = last_write
         if not self.is_closed and (self._revoking is None or self._revoking.done()):
             self._revoking = self._tasks.supervise("lease revocation", self._revoke_pending)
 
     async def _revoke_pending(self) -> None:
         while self.pending:
-            lease_id = next(iter(self.pending))
+            lease_id, last_write = next(iter(self.pending.items()))
             try:
+                if last_write is not None:
+                    await last_write(TIMEOUT_S)
                 await self._revoke(lease_id, TIMEOUT_S)
             except MinorityPartition:
                 await asyncio.sleep(REVOKE_RETRY_S)

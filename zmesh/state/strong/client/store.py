@@ -123,6 +123,7 @@ class StrongClient(StrongStore):
         least_wait_s: float = 0.0,
         incidents: IncidentLog | None = None,
         host_of: Callable[[str], str] = lambda member: member,
+        mesh_id: str = "",
     ) -> None:
         """Create a client without a session.
 
@@ -134,7 +135,7 @@ class StrongClient(StrongStore):
             least_wait_s: A lower bound for internal timeouts, for slow networks.
             host_of: Returns the node that runs a member's replica.
         """
-        super().__init__(clock, incidents)
+        super().__init__(clock, incidents, mesh_id)
         self._check = check
         # This event is set, and replaced by a new one, whenever a policy or a role changes.
         self._rights_changed = asyncio.Event()

@@ -200,6 +200,9 @@ class Claim:
         cleanup = replace(record, state=JobState.CANCELLED)
         await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, write_record(cleanup)))
 
+    def notice_writes(self) -> tuple[Put, ...]:
+        return self._store.notice_writes(self.record)
+
     def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
 
