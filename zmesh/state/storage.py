@@ -93,5 +93,8 @@ class StateHome(Protocol):
     def raft_group_and_founder(self) -> tuple[bytes, str]:
         """The id of the Raft group, and the name of its founding node. Raises ``KeystoreError``. Blocks."""
 
+    def is_alone(self) -> bool:
+        """Whether no other machine has ever joined the mesh."""
+
     def has_authority(self) -> bool:
         """Whether this machine has the root CA key."""

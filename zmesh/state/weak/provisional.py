@@ -75,8 +75,6 @@ class ProvisionalWrites:
 
     def _is_fetched(self, use: ShardUse) -> bool:
         """Whether a shard has been fetched. The only machine of a mesh has nothing to fetch."""
-        if use.synchronised.is_set():
-            use.is_fetched = True
         if not use.is_fetched and self._is_only_machine:
             if self._asked_at_version != self._nodes.version:
                 self._asked_at_version = self._nodes.version

@@ -125,6 +125,11 @@ class StorageNodes:
         """Whether any live node on a permanent (not ephemeral) machine is allowed to store shards."""
         return not all(is_ephemeral(record.certificate) for record in self.eligible_records())
 
+    def has_other_machine(self) -> bool:
+        """Whether a node on another machine is up, and may store shards."""
+        own_machine = machine_of(self._own)
+        return any(machine_of(record.node_id) != own_machine for record in self.eligible_records())
+
     def has_spare_nodes(self) -> bool:
         """Whether some eligible nodes would get no shards, because they share a machine, or because they are many."""
         candidates = self.find_candidates()
