@@ -72,7 +72,7 @@ class TypedCodec(ValueCodec):
         if self._has_records:
             with suppress(*UNREADABLE):
                 # If the round trip changes the bytes, decoding may have skipped unknown fields.
-                if self._writer.write(value, as_json=has_json, warns=False) != payload:
+                if write(value, as_json=has_json) != payload:
                     self._remember_unknown(value, _as_msgpack(payload))
         return value
 
@@ -109,7 +109,7 @@ class TypedCodec(ValueCodec):
         value = self._read_plain(plain)
         if self._has_records:
             with suppress(UsageError, *UNREADABLE):
-                if decode_value(self._writer.write(value)) != plain:
+                if decode_value(write(value)) != plain:
                     self._remember_unknown(value, write(plain))
         return value
 

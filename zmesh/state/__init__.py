@@ -12,6 +12,9 @@ docs/design/10-shared-state.md the design.
 - ``host``: assembles both stores on a node
 - ``values``: the local backend of counters, flags, registers, sets and maps
 - ``versioned``: the bytes of ``put`` and ``get``, and their conflicts
+- ``strong_names``, ``markers``: make one name one key, whichever store has its value
+- ``key_watches``: lists and watches those keys
+- ``sealed_values``: encrypts them end to end, and keeps them so when they are rewritten
 - ``documents``: shared Yjs documents
 - ``notices``: lets the receiver of a message read what its sender has written
 - ``consistency``: how each consistency level reads and writes

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import ConsistencyLevel
+from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
@@ -21,17 +22,21 @@ from zmesh.state.causal_history import CausalAnnouncer, CausalPast
 from zmesh.state.channel import Channel, Service
 from zmesh.state.consistency import Causal, Eventual, Level, Quorum, Strong
 from zmesh.state.home_names import HomeNames
+from zmesh.state.key_watches import KeyWatches
 from zmesh.state.local_state import LocalState
 from zmesh.state.lost_writes import LostWrites
 from zmesh.state.notices import Notices
 from zmesh.state.protocol.raft.messages import RaftSettings
+from zmesh.state.sealed_values import SealedValues
 from zmesh.state.state import State
 from zmesh.state.storage import StateHome
 from zmesh.state.strong.locks import LocalLocks
 from zmesh.state.strong.members import Announce
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.service import StrongService
+from zmesh.state.strong.store import StrongStore
 from zmesh.state.strong.voters import VoterSettings
+from zmesh.state.strong_names import StrongNames
 from zmesh.state.versioned import Versioned
 from zmesh.state.weak.store import WeakStore
 
@@ -108,18 +113,30 @@ class StateHost:
         announcer = CausalAnnouncer(self.past, self.channel, plane.links, self.weak.access_check)
         forget_after_s = config.effective_timings.forget_after_s
         self._lost_writes = LostWrites(runtime, registry, self.weak, self.past, announcer, forget_after_s)
-        versioned = Versioned(self.weak)
-        levels: dict[ConsistencyLevel, Level] = {
-            ConsistencyLevel.EVENTUAL: Eventual(self.weak, versioned),
-            ConsistencyLevel.CAUSAL: Causal(self.weak, versioned, self.past, announcer, self._lost_writes),
-            ConsistencyLevel.QUORUM: Quorum(self.weak, versioned, runtime.node_id, runtime.incarnation),
-            ConsistencyLevel.STRONG: Strong(raft_store, self.strong.members),
-        }
-        self.backend = LocalState(self.weak, raft_store, versioned, levels, runtime.sealer, initial_sync)
+        self.backend = self._make_backend(raft_store, announcer, initial_sync)
         self.state = State(self.backend, codec_for)
         plane.links.on_disconnected.append(self.strong.disconnected)
         plane.links.on_renewed.append(self.channel.session_renewed)
         plane.links.on_link += self.strong.session_began, announcer.link_began
+
+    def _make_backend(
+        self, raft_store: StrongStore, announcer: CausalAnnouncer, initial_sync: InitialSync
+    ) -> LocalState:
+        runtime = self._runtime
+        weak = self.weak
+        sealed = SealedValues(runtime.sealer, weak.access_check)
+        versioned = Versioned(weak, sealed)
+        eventual = Eventual(weak, versioned)
+        quorum = Quorum(weak, versioned, runtime.node_id, runtime.incarnation)
+        names = StrongNames(weak, versioned, sealed, eventual, quorum, Strong(raft_store, self.strong.members))
+        levels: dict[ConsistencyLevel, Level] = {
+            ConsistencyLevel.EVENTUAL: eventual,
+            ConsistencyLevel.CAUSAL: Causal(weak, versioned, self.past, announcer, self._lost_writes),
+            ConsistencyLevel.QUORUM: quorum,
+            ConsistencyLevel.STRONG: names,
+        }
+        watches = KeyWatches(weak, raft_store, names, Tasks(runtime.incidents))
+        return LocalState(weak, raft_store, versioned, levels, names, watches, sealed, initial_sync)
 
     def _announce_epoch(self) -> None:
         """Announce in this node's record whether it is one of the few nodes that store the shards of a large mesh.
@@ -239,5 +256,6 @@ class StateHost:
         """Stop the stores. Pending calls fail with ``error``."""
         self._runtime.timers.remove(self.strong.handle_timeout)
         await self._lost_writes.close()
+        await self.backend.watches.close()
         await asyncio.gather(self.weak.close(error), self.strong.close(error))
         self.channel.close()

@@ -39,7 +39,7 @@ BATCH_PIECE_BYTES: Final = 64 * KIB
 class ValueReference:
     """Stands in for the bytes of a value on the disk: it has their length, and compares as they do.
 
-    Only ``bytes()``, ``<`` and ``>`` read the disk, and block. zmesh's own transactions compare values for equality.
+    Only ``bytes()``, ``<`` and ``>`` read the disk, and block. zmesh orders a value only when STRONG overwrites it.
     """
 
     __slots__ = ("__weakref__", "_read", "digest", "number", "size")

@@ -15,9 +15,11 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConcurrentWrites, JournalError, LockLost, MessageTooLarge, UsageError
 from zmesh.state.api.basis import Basis, TrackedClock, WriteKind, is_replica_id, joined_clocks
 from zmesh.state.api.codec import VALUE_BYTES
+from zmesh.state.markers import KeyIsStrong, markers_in
 from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.causal_context import Dot
-from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Shard
+from zmesh.state.protocol.crdt import CrdtItem, Shard
+from zmesh.state.sealed_values import SealedValues, readers_of
 from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.provisional import is_provisional
 from zmesh.state.weak.store import WeakStore
@@ -34,8 +36,6 @@ MAX_WARNINGS: Final = 1024
 # A key may have this many concurrent values. Further writes are refused until an agent has read them.
 MAX_SIBLINGS: Final = 64
 
-MARKER: Final = HEAD.pack(0, LEVELS.index(ConsistencyLevel.STRONG), 0)
-
 Merge = Callable[[Sequence[DistributedState]], bytes]
 
 
@@ -50,10 +50,6 @@ class Resolution(enum.Enum):
 
 
 Policy = Resolution | Merge
-
-
-class KeyIsStrong(Exception):
-    """Internal. A write below STRONG has found a marker, and must go to the Raft store."""
 
 
 class _Replaced(NamedTuple):
@@ -82,8 +78,9 @@ class Versioned:
     zmesh keeps one entry per replica in a vector clock. A program may add its own, which are called *user entries*.
     """
 
-    def __init__(self, store: WeakStore) -> None:
+    def __init__(self, store: WeakStore, sealed: SealedValues) -> None:
         self._store = store
+        self._sealed = sealed
         self._policies: dict[str, Policy] = {}
         self._warnings: dict[tuple[str, str], None] = {}
 
@@ -104,6 +101,15 @@ class Versioned:
     def _present(self, shard: Shard, key: str) -> list[CrdtItem]:
         return crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
 
+    def _unmarked(self, shard: Shard, key: str) -> list[CrdtItem]:
+        """Like ``_present``, but raises ``KeyIsStrong`` if the key has a marker."""
+        items = shard.items(key)
+        now_ms = self._store.ttls.now_ms()
+        present = crdt_values.siblings(items, now_ms)
+        if len(items) > len(present) and markers_in(items, now_ms):
+            raise KeyIsStrong
+        return present
+
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def put(
@@ -123,18 +129,17 @@ class Versioned:
         ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if an
         update is outdated, or if ``MAX_SIBLINGS`` values would stay.
         """
-        if len(state.data) > VALUE_BYTES:
-            raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
         key = state.state_id
-        present = self._present(shard, key)
-        if not is_marker(state) and any(item.value == MARKER for item in present):
-            raise KeyIsStrong
+        present = self._unmarked(shard, key)
+        data = self._sealed.for_storage(key, state.data, [readers_of(key, data_of(item)) for item in present])
+        if len(data) > VALUE_BYTES:
+            raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}")
         replaced = self._replaced_by(shard, state, basis, present)
 
         level = LEVELS.index(state.consistency_level)
         if basis.kind is WriteKind.UPDATE:
             level |= IS_UPDATE
-        blob = HEAD.pack(state.agent_id, level, len(causes)) + causes + state.data
+        blob = HEAD.pack(state.agent_id, level, len(causes)) + causes + data
         use = self._store.use_of(key)
         stamp = self._store.provisional.stamp(use, (key, None), present) or self._store.stamp(use, key)
         expires_ms = self._store.expiry(ttl_s)
@@ -149,11 +154,11 @@ class Versioned:
         self._store.wrote(use, key)
         return self._state_of(key, item)
 
-    def put_marker(self, shard: Shard, key: str) -> None:
-        """Replace all values of a key with a marker (see ``is_marker``)."""
-        use = self._store.use_of(key)
-        crdt_values.put_versioned(shard, key, MARKER, self._store.stamp(use, key))
-        self._store.wrote(use, key)
+    def delete(self, shard: Shard, key: str) -> None:
+        """Remove everything that a key holds in this copy. Raises ``KeyIsStrong``."""
+        self._unmarked(shard, key)
+        shard.delete(key)
+        self._store.wrote(self._store.use_of(key), key)
 
     def _replaced_by(self, shard: Shard, state: DistributedState, basis: Basis, present: list[CrdtItem]) -> _Replaced:
         """Return the values that a write replaces. Raises ``ConcurrentWrites`` if it is refused."""
@@ -240,8 +245,8 @@ class Versioned:
         return [self._state_of(key, item) for item in self._read(shard, key)]
 
     def _read(self, shard: Shard, key: str) -> list[CrdtItem]:
-        """Return a key's values for a user, who may write a default if there is none."""
-        present = self._present(shard, key)
+        """Return a key's values for a user, who may write a default if there is none. Raises ``KeyIsStrong``."""
+        present = self._unmarked(shard, key)
         if not present:
             self._store.provisional.record_absent(self._store.use_of(key), (key, None))
         return present
@@ -254,9 +259,6 @@ class Versioned:
         if len(present) == 1:
             return self._state_of(key, present[0])
         found = [self._state_of(key, item) for item in present]
-        for state in found:
-            if is_marker(state):
-                return state
         policy = self._policy_of(key)
         if policy is None:
             return self._read_without_policy(key, present)
@@ -272,7 +274,7 @@ class Versioned:
     def _merge(self, shard: Shard, found: list[DistributedState], merge: Merge) -> DistributedState:
         """Merge concurrent values, and store the result if this node may write."""
         latest = found[-1]
-        data = merge(found)
+        data = merge(list(map(self._sealed.opened, found)))
         if not isinstance(data, bytes):
             raise UsageError(f"the merge function of {latest.state_id!r} must return bytes, not {type(data).__name__}")
         try:
@@ -292,13 +294,9 @@ class Versioned:
             state.vector_clock.update(crdt_values.clock_of([latest, *overwritten]))
         return state
 
-    def markers(self, shard: Shard, key: str) -> list[Dot]:
-        """The dots of the key's markers (see ``is_marker``)."""
-        return [
-            dot
-            for dot, item in shard.items(key).items()
-            if item.kind == ItemKind.VERSIONED and isinstance(item.value, bytes) and item.value == MARKER
-        ]
+    def updates_unseen_by(self, shard: Shard, key: str, clock: dict[str, int]) -> list[DistributedState]:
+        """Return the values that are updates, and that ``clock`` does not cover."""
+        return [self._state_of(key, item) for item in _unseen(self._present(shard, key), clock) if _is_update(item)]
 
     def causes_of(self, shard: Shard, key: str) -> list[bytes]:
         """The encoded causal histories of a key's values."""
@@ -330,9 +328,13 @@ class Versioned:
         )
 
 
-def is_marker(state: DistributedState) -> bool:
-    """Whether a value of the weak store only says that the key's value is in the Raft store."""
-    return state.consistency_level is ConsistencyLevel.STRONG
+def data_of(item: CrdtItem) -> bytes:
+    """Return the bytes that a value's writer has stored."""
+    blob = item.value
+    if not isinstance(blob, bytes) or len(blob) < HEAD.size:
+        return b""
+    _, _, causes_bytes = HEAD.unpack_from(blob)
+    return blob[HEAD.size + causes_bytes :]
 
 
 def _is_update(item: CrdtItem) -> bool:

@@ -420,3 +420,17 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
         await until(lambda: heard[-1].payload == b"at once", "the other member has it")
         with pytest.raises(zmesh.UsageError, match="cannot seal data for 'thief': thief was revoked"):
             await desk.state.put("code", b"1234", readers=["desk", "thief"])
+
+
+@in_loop
+async def test_a_rewritten_value_is_no_longer_sealed_for_a_revoked_reader(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "thief") as mesh:
+        desk = mesh["desk"]
+        await desk.state.put("door", b"1234", readers=["desk", "thief"])
+        await desk.state.put("safe", b"1234", readers=["thief"])
+        await desk.revoke("thief")
+        await until(lambda: not sees(desk, "thief"), "it is out")
+        await desk.state.put("door", b"5678")
+        assert (await desk.state.get("door")).data == b"5678"
+        with pytest.raises(zmesh.UsageError, match=r"'safe' was not written.*none of its readers is left"):
+            await desk.state.put("safe", b"5678")

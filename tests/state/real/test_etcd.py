@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcds import Etcd, SecureEtcd, add_users, administer, need_etcd
-from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh import StrongValue
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
+from zmesh import ConsistencyLevel, StrongValue
 from zmesh.base.config import parse_etcd_address
 from zmesh.base.http import etcd_client as module
 from zmesh.errors import (
@@ -499,3 +499,19 @@ async def test_a_new_password_and_an_ended_token_are_noticed_by_all_requests_at_
             async with asyncio.timeout(PATIENCE_S):
                 with pytest.raises(Refused, match="give all nodes etcd's current user name and password"):
                     await one.transact(put("k"), 3600.0)
+
+
+@in_loop
+async def test_a_name_is_one_key_at_every_level(etcd: Etcd, home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair(strong=etcd.address)
+        await a.state.put("tasks/1", b"weak", consistency=ConsistencyLevel.QUORUM)
+        async with aclosing(b.state.watch("tasks/", timeout_s=PATIENCE_S)) as keys:
+            for data in (b"", b"ready", b"taken"):
+                await a.state.put("tasks/1", data, consistency=ConsistencyLevel.STRONG)
+                while await b.state.key(await anext(keys)).get() != data:
+                    pass
+            await a.state.delete("tasks/1")
+            while await b.state.get(await anext(keys)) is not None:
+                pass
+        assert await b.state.keys("tasks/") == []

@@ -13,7 +13,7 @@ from zmesh import ConsistencyLevel, DistributedState
 from zmesh.state.api.basis import Basis
 from zmesh.state.causal_history import encode_causes
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.versioned import MAX_SIBLINGS, Versioned
+from zmesh.state.versioned import MAX_SIBLINGS
 
 CAUSAL = ConsistencyLevel.CAUSAL
 SETTLE_S = 5.0
@@ -65,7 +65,7 @@ async def test_value_with_own_entries_in_its_stored_history_blocks_nothing(mesh:
     store = node_of(a).state_host.weak
     shard = await store.readable(store.use_of("plan"))
     causes = encode_causes({shard_of("plan"): {"a": 1}})
-    Versioned(store).put(shard, plan({"a": 2}), Basis(seen={"a": 2}), causes=causes)
+    node_of(a).state_host.backend.versioned.put(shard, plan({"a": 2}), Basis(seen={"a": 2}), causes=causes)
     await check_usable(b, a)
 
 

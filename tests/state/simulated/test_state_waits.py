@@ -31,21 +31,21 @@ KEYS = [f"key-{number}" for number in range(16)]
 async def test_in_a_minority_strong_and_quorum_raise_and_the_others_continue(mesh: SimulatedMesh) -> None:
     a, _ = await mesh.pair()
     await mesh.node("c")
-    await a.sync_state(zmesh.DistributedState(state_id="plan", agent_id=7, data=b"1", consistency_level=STRONG))
-    await a.state.put("plan", b"1", consistency=QUORUM)
+    await a.sync_state(zmesh.DistributedState(state_id="STRONG", agent_id=7, data=b"1", consistency_level=STRONG))
+    await a.state.put("QUORUM", b"1", consistency=QUORUM)
     await until_three_vote(a)
     mesh.simulation.cut("b", "c")
     await until(lambda: len(a.registry.nodes(zmesh.NodeStatus.DISCONNECTED)) == 2, "both are taken for dead")
     for level in (STRONG, QUORUM):
         with pytest.raises(zmesh.MinorityPartition):
-            await a.state.put("plan", b"2", consistency=level, timeout_s=2.0)
+            await a.state.put(level.name, b"2", consistency=level, timeout_s=2.0)
     for level in (ConsistencyLevel.EVENTUAL, CAUSAL):
-        await a.state.put("plan", b"3", consistency=level)
+        await a.state.put("QUORUM", b"3", consistency=level)
     mesh.simulation.heal()
     mesh.simulation.cut("c")
     async with asyncio.timeout(PATIENCE_S):
         for level in (STRONG, QUORUM):
-            await again_until(lambda level=level: a.state.put("plan", b"4", consistency=level))
+            await again_until(lambda level=level: a.state.put(level.name, b"4", consistency=level))
 
 
 @simulated
