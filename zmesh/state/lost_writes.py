@@ -359,7 +359,7 @@ class LostWrites:
             writer = writer_of(dot.replica_id)
             reason = (
                 f"the last CAUSAL writes of {writer} were lost before a replica had stored them, so their keys keep "
-                "the earlier values: await state.flushed() after a write that must outlive its process"
+                "the earlier values: write them again"
             )
             self._incidents.report(IncidentKind.CAUSAL_WRITE_LOST, source=writer, reason=reason)
 

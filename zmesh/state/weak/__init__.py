@@ -24,5 +24,6 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``disk``: the interface of the disk, in a file or in memory
 - ``redo_log``: keeps this node's writes from a kill until they are committed
 - ``unconfirmed_writes``: reports the writes that a node without a disk could not hand over
+- ``exit_guard``: hands those writes over if the program ends without leaving the mesh
 - ``tables``: the SQLite tables of ``state.sqlite``
 """
