@@ -7,7 +7,6 @@ notices on even if it never uses shared state, so this module must not import th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -32,9 +31,8 @@ from zmesh.state.protocol.notice_messages import (
 )
 from zmesh.state.protocol.notice_table import MAX_PASSED_KEYS, KnownNotice, NoticeTable, without_keys
 
-# A record ends with the writer that takes it to one of these limits, so that it fits into a frame.
-RECORD_NOTICES: Final = 500
-RECORD_WRITERS: Final = 64
+# The answer to a referral has this many writers in each record, so that a record stays small in a mesh of any size.
+ANSWER_WRITERS: Final = 64
 # The notices in the record of a lock or a job have at most this size, because the Raft store keeps them in memory.
 STORED_BYTES: Final = 4096
 # Of those bytes, the time and the array headers of ``StoredNotices`` take at most this many.
@@ -77,12 +75,12 @@ class Notices:
     def wrote(self, shard: int, key: str, dot: Dot, stamp: int) -> None:
         """Announce a write of this node ahead of its next messages."""
         self.table.wrote(self._clock(), shard, key, dot, stamp)
-        self._preambles.report_news()
+        self._preambles.report_news(may_trail=True)
 
     def wrote_earlier(self, shard: int, last: Dot, stamp: int) -> None:
         """Announce the writes of an earlier process of this node to a shard, up to the dot ``last``."""
         self.table.wrote_earlier(shard, last, stamp)
-        self._preambles.report_news()
+        self._preambles.report_news(may_trail=True)
 
     # -- on links ------------------------------------------------------------------------------------------------------
 
@@ -97,20 +95,10 @@ class Notices:
         if news:
             self._announce(link, news)
 
-    def _announce(self, link: Link, writers: Iterable[WriterNotices]) -> None:
+    def _announce(self, link: Link, writers: list[WriterNotices]) -> None:
         if not self._may_know_keys(link.node_id):
             writers = without_keys(writers)
-        batch: list[WriterNotices] = []
-        notice_count = 0
-        for writer in writers:
-            batch.append(writer)
-            notice_count += len(writer.notices)
-            if notice_count >= RECORD_NOTICES or len(batch) >= RECORD_WRITERS:
-                _send(link, AnnounceWrites(batch))
-                batch = []
-                notice_count = 0
-        if batch:
-            _send(link, AnnounceWrites(batch))
+        _send(link, AnnounceWrites(writers))
 
     def _may_know_keys(self, node_id: str) -> bool:
         """Whether a node may have copies of shards, which show it the names of all their keys."""
@@ -120,16 +108,24 @@ class Notices:
     def receive(self, node_id: str, payload: bytes) -> None:
         """Process a message of ``Service.NOTICES``. Raises ``ProtocolViolation``."""
         message = decode_notice_message(payload)
+        link = self._links.link_to_node(node_id)
+        link.query_records += 1
         if isinstance(message, AnnounceWrites):
             writers = message.writers if self._may_know_keys(node_id) else without_keys(message.writers)
             if self.table.receive(self._clock(), node_id, writers):
-                self._preambles.report_news()
+                self._preambles.report_news(may_trail=True)
         elif isinstance(message, FollowReferral):
-            link = self._links.link_to_node(node_id)
-            self._announce(link, self.table.of_shard(self._clock(), message.shard))
-            _send(link, ReferralAnswered(message.shard, message.counter))
+            self._answer_referral(link, message)
         elif (node_id, message) in self._answers:
             self._answers[node_id, message].set()
+
+    # -- referrals -----------------------------------------------------------------------------------------------------
+
+    def _answer_referral(self, link: Link, request: FollowReferral) -> None:
+        writers = list(self.table.of_shard(self._clock(), request.shard))
+        for first in range(0, len(writers), ANSWER_WRITERS):
+            self._announce(link, writers[first : first + ANSWER_WRITERS])
+        _send(link, ReferralAnswered(request.shard, request.counter))
 
     async def follow_referral(self, node_id: str, referral: KnownNotice) -> None:
         """Fetch the notices for a shard that a node has left out. Gives up after ``REFERRAL_WAIT_S``."""
@@ -171,10 +167,11 @@ class Notices:
             return
         age_s = max(self._wall_ms() - stored.stored_ms, 0) / 1000
         if self.table.receive(self._clock(), "", stored.writers, age_s):
-            self._preambles.report_news()
+            self._preambles.report_news(may_trail=True)
 
 
 def _send(link: Link, message: NoticeMessage) -> None:
-    """Send a message even without credit. With this priority, no later record of its frame is delivered before it."""
+    """Send a message even without credit. With this priority, it is delivered before the rest of its frame."""
     if link.closed is None:
+        link.query_records += 1
         link.append(state_route(link, MessagePriority.CRITICAL), _SERVICE + encode_notices(message))

@@ -10,7 +10,8 @@ import pytest
 
 from tests.state.simulated.test_lost_writes import postpone_commits
 from tests.support.directed import DirectedMesh, DirectedNode, directed, ephemeral, holding_back, serve
-from tests.support.real_meshes import node_of
+from tests.support.meshes import SimulatedMesh, simulated
+from tests.support.real_meshes import near_size, node_of
 from zmesh import ConsistencyLevel, MessagePriority, MinorityPartition
 from zmesh.state.notices import STORED_BYTES
 from zmesh.state.protocol.causal_context import CausalContext
@@ -124,6 +125,43 @@ async def test_receiver_reads_what_the_sender_had_written(mesh: DirectedMesh, ha
     assert reader.routes == ways
 
 
+@pytest.mark.parametrize("way", ["message", "urgent message", "event", "urgent event", "queue group"])
+@directed
+async def test_burst_of_writes_and_messages_shares_its_notices(mesh: DirectedMesh, way: str) -> None:
+    writer = await mesh.node("writer")
+    reader = await mesh.node("reader")
+    store = node_of(reader.network).state_host.weak
+    keys = [f"step/{number}" for number in range(20)]
+    unhandled = list(keys)
+
+    def handle(_message: object) -> None:
+        key = unhandled[0]
+        assert store.noticed_writes.is_any_required(store.use_of(key), key)
+        unhandled.remove(key)
+
+    receiver = await reader.agent(READER, handler=handle)
+    await reader.call(receiver.join_group, "news")
+    await reader.call(receiver.join_group, "orders", queue="packers")
+    sender = await writer.agent()
+
+    async def write_and_tell(tell) -> None:
+        receipts = []
+        for key in keys:
+            await writer.network.state.put(key, b"")
+            receipts.append(await tell(sender))
+        if way == "queue group":
+            await asyncio.gather(*(receipt.handled() for receipt in receipts))
+
+    await writer.call(writer.network.state.keys)
+    await asyncio.sleep(1)
+    await slow_down(writer)
+    records_before = writer.statistics.messages_sent
+    await writer.call(write_and_tell, WAYS[way])
+    await mesh.until(lambda: not unhandled, 0.1)
+    if way == "message":
+        assert writer.statistics.messages_sent - records_before < 1.5 * len(keys)
+
+
 @directed
 async def test_caller_reads_what_was_written_before_a_reply_or_an_item(mesh: DirectedMesh) -> None:
     caller = await mesh.node("caller")
@@ -188,6 +226,45 @@ async def test_event_does_not_overtake_notices_that_were_lost_with_a_connection(
         await asyncio.sleep(0.1)
     await asyncio.sleep(2)
     assert reader.routes == ["old", "new"]
+
+
+@directed
+async def test_later_notices_do_not_delay_an_event(mesh: DirectedMesh) -> None:
+    writer = await mesh.node("writer")
+    reader = await mesh.node("reader")
+    events = []
+    await reader.agent(READER, handler=lambda _: None)
+    subscriber = await reader.agent(handler=events.append)
+    await reader.call(subscriber.join_group, "news")
+    sender = await writer.agent()
+    await with_old_route(writer, reader)
+
+    async def publish_and_send() -> None:
+        await writer.network.state.put("route", b"north")
+        await sender.publish("news", b"")
+        node_of(writer.network).agent_manager.groups.publisher.flush()
+        await writer.network.state.put("route", b"south")
+        await sender.send(READER, b"")
+
+    await writer.call(publish_and_send)
+    await mesh.until(lambda: events, 0.005)
+
+
+@pytest.mark.usefixtures("single_ring")
+@simulated
+async def test_broadcast_takes_its_notices_along_the_trees(mesh: SimulatedMesh, monkeypatch) -> None:
+    near_size(monkeypatch, 1)
+    writer, *others = [await mesh.node(f"n{number}") for number in range(6)]
+    agents = [await node.register_agent() for node in others]
+    sender = await writer.register_agent()
+    for route in (b"north", b"south"):
+        await asyncio.sleep(2)
+        postpone_commits(node_of(writer).state_host.weak.committer)
+        await writer.state.put("route", route)
+        await sender.broadcast(b"")
+        await asyncio.gather(*map(anext, agents))
+        found = await asyncio.gather(*(node.state.get("route") for node in others))
+        assert [state.data for state in found] == [route] * len(others)
 
 
 @directed

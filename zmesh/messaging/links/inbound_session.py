@@ -365,12 +365,15 @@ def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     """Return the frame's contents as ``(record_group, first_record_number)`` pairs, with urgent messages first."""
     numbered: list[tuple[RecordGroup, int]] = []
     number = frame.first
+    preambles = 0
     urgent = 0
     for record_group in frame.record_groups:
-        # A preamble stays ahead of the urgent messages that follow it.
-        is_preamble = record_group.priority == CRITICAL and record_group.kind is Kind.STATE
-        if is_preamble or (record_group.priority >= HIGH and record_group.kind in OVERTAKING_KINDS):
-            numbered.insert(urgent, (record_group, number))
+        if record_group.priority == CRITICAL and record_group.kind is SHARED_STATE:
+            # A preamble precedes even the urgent messages, wherever it is in the frame.
+            numbered.insert(preambles, (record_group, number))
+            preambles += 1
+        elif record_group.priority >= HIGH and record_group.kind in OVERTAKING_KINDS:
+            numbered.insert(preambles + urgent, (record_group, number))
             urgent += 1
         else:
             numbered.append((record_group, number))
