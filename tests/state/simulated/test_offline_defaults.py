@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from itertools import count, islice
 
 import pytest
 
@@ -127,6 +128,28 @@ async def test_default_loses_although_two_offline_programs_have_met(mesh: Direct
         assert await limits_on(programs[0]) == {DEFAULT}
     await asyncio.sleep(HEAL_S)
     assert await limits_on(programs[0]) == await limits_on(server) == {REAL}
+
+
+@directed
+async def test_default_loses_if_the_fetched_copy_left_its_key_out(mesh: DirectedMesh) -> None:
+    nodes = [await mesh.node(name) for name in "abcd"]
+    client = await mesh.node("client", client=True)
+    await asyncio.sleep(2)
+    counter, neighbour = islice((name for name in map(str, count()) if shard_of(name) == shard_of("limit")), 2)
+    written = await client.call(client.network.state.put, neighbour, b"")
+    (observer,) = (node for node in nodes if node.name not in written.replicas)
+    replica = next(node for node in nodes if node is not observer)
+    # A node that only adds to a counter is not sent the changes of the shard's other keys.
+    await observer.call(observer.network.state.counter(counter).add)
+    await asyncio.sleep(2)
+    await replica.call(replica.network.state.key("limit", int).put, REAL)
+    await asyncio.sleep(0.05)
+    key = observer.network.state.key("limit", int)
+    with mesh.partition(observer.name):
+        assert await observer.call(key.get) is None
+        await observer.call(key.put, DEFAULT)
+    await asyncio.sleep(HEAL_S)
+    assert await observer.call(key.get) == REAL
 
 
 @directed
