@@ -196,13 +196,14 @@ async def test_a_writer_that_fails_at_any_moment_leaves_one_key(
         values = record(reader, state.key(key).watch())
         changed_keys.clear()
 
-        put(writer, key, b"new").cancel()
+        writing = put(writer, key, b"new")
         await asyncio.sleep(delay_s)
         with mesh.paused(writer.name):
             await asyncio.sleep(0.3)
             data = await reader.call(data_at, reader.network, key, STRONG)
             assert await reader.call(data_at, reader.network, key) == values[-1] == data
             assert data == b"old" or key in changed_keys
+        await writing
         outcomes.add(data)
         delay_s *= 1.2
     assert outcomes == {b"old", b"new"}
@@ -274,6 +275,20 @@ async def test_a_minority_keeps_its_weak_names_and_its_watches(mesh: DirectedMes
         assert await b.call(data_at, b.network, "keys/weak") == b"old"
         assert await b.call(state.keys, "keys/") == ["keys/strong", "keys/weak"]
     await mesh.until(lambda: values == [b"old", b"new"], 20)
+
+
+@simulated
+async def test_a_name_that_has_lost_its_strong_value_stops_needing_a_majority(mesh: SimulatedMesh) -> None:
+    await mesh.node("a")
+    node = await mesh.node("b", voter=False)
+    await node.state.put("valve", b"shut", consistency=STRONG)
+    # This leaves what a writer leaves if it is killed during a deletion.
+    await node.state.strong("valve").delete()
+    await asyncio.sleep(61)
+    assert await data_at(node, "valve") is None
+    mesh.simulation.cut("a")
+    assert await data_at(node, "valve") is None
+    mesh.simulation.heal()
 
 
 @directed
