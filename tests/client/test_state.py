@@ -362,3 +362,19 @@ def test_example_watches_settings_that_another_script_changes(node):
         watch.line("rate=110")
         watch.signal(signal.SIGINT)
         assert watch.wait() == (0, "")
+
+
+@dataclass(frozen=True)
+class OldLimits:
+    rate: int
+
+
+@CLIENTS
+def test_rewrite_keeps_the_level_the_seal_and_unknown_fields(api, node):
+    state = api.state
+    readers = [node.network.node_id]
+    state.put("limits", b'{"rate": 5, "burst": 9}', consistency=ConsistencyLevel.STRONG, readers=readers)
+    old = state.key("limits", OldLimits)
+    old.put(OldLimits(old.get().rate + 1))
+    assert state.key("limits", Limits).get() == Limits(6, burst=9)
+    assert b"burst" not in state.strong("limits").get()
