@@ -18,7 +18,7 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Service, state_route
 from zmesh.state.protocol.causal_context import Dot
-from zmesh.state.protocol.notice_messages import (
+from zmesh.state.protocol.notice_codec import (
     AnnounceWrites,
     FollowReferral,
     NoticeMessage,

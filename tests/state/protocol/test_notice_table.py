@@ -7,7 +7,7 @@ import random
 import pytest
 
 from zmesh.state.protocol.causal_context import Dot
-from zmesh.state.protocol.notice_messages import (
+from zmesh.state.protocol.notice_codec import (
     ANY_KEY,
     NOTICE_MS,
     REFERRAL,

@@ -546,7 +546,7 @@ def test_counters_that_a_writer_has_skipped_after_a_rollback_are_not_awaited() -
     resumed = 6 + DOTS_SKIPPED_AFTER_ROLLBACK
     context = CausalContext({"writer~1": 5}, {"writer~1": [(resumed, resumed + 1), (resumed + 3, resumed + 3)]})
     assert complete_up_to(context, "writer~1") == resumed + 1
-    context.cloud["writer~1"] = [(resumed + 1, resumed + 1)]
+    context.cloud["writer~1"] = [(7, 7), (resumed, resumed)]
     assert complete_up_to(context, "writer~1") == 5
 
 

@@ -14,7 +14,7 @@ For the weak store:
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
 - ``interests``: which changes of a shard each observer gets, and which part it compares
 - ``notice_table``: the notices of recent writes that a node knows, and which of them it passes on
-- ``notice_messages``: their encoding
+- ``notice_codec``: their encoding
 - ``placement``: which nodes store a shard, how shards move, and quorums
 
 For the Raft store:

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.state.protocol.causal_context import Dot
-from zmesh.state.protocol.notice_messages import ANY_KEY, NOTICE_MS, REFERRAL, Notice, WriterNotices, hash_key
+from zmesh.state.protocol.notice_codec import ANY_KEY, NOTICE_MS, REFERRAL, Notice, WriterNotices, hash_key
 
 NOTICE_S: Final = NOTICE_MS / 1000
 # A writer has notices for this many keys of a shard. Older ones are folded into one for any key.

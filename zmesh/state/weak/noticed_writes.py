@@ -16,7 +16,7 @@ from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, Shard
 from zmesh.state.protocol.interests import Need
-from zmesh.state.protocol.notice_messages import ANY_KEY, REFERRAL, hash_key
+from zmesh.state.protocol.notice_codec import ANY_KEY, REFERRAL, hash_key
 from zmesh.state.protocol.notice_table import NOTICE_S, KnownNotice
 from zmesh.state.weak.disk import ShardsDisk, is_id_of_disk, writer_of
 from zmesh.state.weak.replicator import Replicator
@@ -189,9 +189,8 @@ def complete_up_to(context: CausalContext, replica_id: str) -> int:
     """The counter up to which a copy has all writes of a replica. Counters skipped after a rollback are no gap."""
     complete = context.vector.get(replica_id, 0)
     for first, last in context.cloud.get(replica_id, ()):
-        # The writer has skipped from the highest counter that it heard of, which may be below the last that it used.
-        skipped = first - complete - 1
-        if not DOTS_SKIPPED_AFTER_ROLLBACK // 2 < skipped <= DOTS_SKIPPED_AFTER_ROLLBACK:
+        # The writer has skipped from the highest counter that it heard of, so the gap can be somewhat shorter.
+        if first - complete < DOTS_SKIPPED_AFTER_ROLLBACK // 2:
             break
         complete = last
     return complete

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.notice_messages import decode_notice_message, decode_stored_notices, encode_notices, hash_key
+from zmesh.state.protocol.notice_codec import decode_notice_message, decode_stored_notices, encode_notices, hash_key
 
 PAGE = "12-shared-state"
 DECODERS = {"message": decode_notice_message, "stored": decode_stored_notices}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Annotated, Final, TypeAlias
-from zlib import crc32
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
@@ -24,7 +24,8 @@ _Number: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 def hash_key(key: str) -> int:
     """The hash by which a notice names a key. A collision only makes a read wait for the write of another key."""
-    return max(crc32(key.encode()), REFERRAL + 1)
+    digest = blake2b(key.encode(), digest_size=4).digest()
+    return max(int.from_bytes(digest, "big"), REFERRAL + 1)
 
 
 class Notice(Struct, array_like=True, frozen=True, gc=False):
