@@ -82,7 +82,7 @@ class FirstReads:
         if not weak.is_in_use:
             is_due = bool(self._merger.due())
             self._announce(has_unshared_writes=is_due or weak.is_stored)
-            if is_due and self._has_peer():
+            if is_due and self.has_peer():
                 weak.open_soon()
         elif not weak.is_opening:
             await self._merger.merge(await weak.open())
@@ -94,14 +94,14 @@ class FirstReads:
 
         async def share() -> None:
             await self._initial_sync.wait_until_complete()
-            if expects_peers or self._has_peer():
+            if expects_peers or self.has_peer():
                 self._weak.open_soon()
                 await self._weak.wait_until_machine_has_shared()
 
         if self._merger.due() or self._merger.unmarked:
             await race(share(), asyncio.sleep(self._runtime.with_min_wait(PEER_WAIT_S)))
 
-    def _has_peer(self) -> bool:
+    def has_peer(self) -> bool:
         return len(self._table.records_up()) > 1
 
     def _announce(self, *, has_unshared_writes: bool) -> None:
@@ -166,7 +166,7 @@ class FirstReads:
             await self._initial_sync.wait_until_complete()
             await self.update()
         began_at = self._clock()
-        while self._clock() < began_at + self._patience_s():
+        while self._clock() < began_at + self._wait_limit_s():
             must_refresh = True
             await asyncio.sleep(POLL_S)
             if self._merger.unmerged():
@@ -175,7 +175,7 @@ class FirstReads:
         if must_refresh:
             await self._weak.refresh_observed_copies()
 
-    def _patience_s(self) -> float:
+    def _wait_limit_s(self) -> float:
         """How long to wait in all for the nodes that are awaited now."""
         unlisted = self._unlisted()
         if any(sibling.directory.use is NameUse.BORROWED for sibling in unlisted):

@@ -82,7 +82,7 @@ class StateMerger:
         return merged_by in self._siblings.skipped
 
     def update(self) -> None:
-        """Draw the conclusions from the last scan."""
+        """After a scan, tell the store which siblings are merged. Other machine names are scanned until they are."""
         siblings = self._siblings
         for name, sibling in siblings.absent.items():
             if sibling.directory.use is NameUse.FREE and self._is_merged(sibling):

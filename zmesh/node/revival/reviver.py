@@ -172,18 +172,20 @@ class Reviver:
         return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
 
     def _is_briefly_locked(self, sibling: Sibling) -> bool:
-        """Whether another process is using a stopped node's files, or a needed node is still closing them."""
+        """Whether another process is reading a stopped node's files, or a needed node is still closing them."""
         directory = sibling.directory
-        is_closing = directory.use is NameUse.RUNNING and directory.name in self._siblings.needed_other_names
-        return is_closing or directory.use is NameUse.BORROWED
+        is_revived = self._weak.shard_map.nodes.is_up(directory.name)
+        is_being_read = directory.use is NameUse.BORROWED and not is_revived
+        is_closing = directory.use is not NameUse.FREE and directory.name in self._siblings.needed_other_names
+        return is_being_read or is_closing
 
     # -- which nodes are needed ----------------------------------------------------------------------------------------
 
     def _check(self) -> None:
         """Start and stop revivals."""
         absent = self._siblings.absent
-        has_peer = len(self._table.records_up()) > 1
-        if has_peer and any(each.is_on_machine and each.directory.has_state for each in absent.values()):
+        has_state = any(each.is_on_machine and each.directory.has_state for each in absent.values())
+        if has_state and self.first_reads.has_peer():
             self._weak.open_soon()  # Only an open store knows whether a shard needs a stopped node.
         # A node that has not met the mesh does not know which replicas and receivers are present.
         is_any_waiting = False
