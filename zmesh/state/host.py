@@ -25,6 +25,7 @@ from zmesh.state.home_names import HomeNames
 from zmesh.state.key_watches import KeyWatches
 from zmesh.state.local_state import LocalState
 from zmesh.state.lost_writes import LostWrites
+from zmesh.state.markers import Markers
 from zmesh.state.notices import Notices
 from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.sealed_values import SealedValues
@@ -128,7 +129,8 @@ class StateHost:
         versioned = Versioned(weak, sealed)
         eventual = Eventual(weak, versioned)
         quorum = Quorum(weak, versioned, runtime.node_id, runtime.incarnation)
-        names = StrongNames(weak, versioned, sealed, eventual, quorum, Strong(raft_store, self.strong.members))
+        strong = Strong(raft_store, self.strong.members)
+        names = StrongNames(weak, Markers(weak, self.notices), versioned, sealed, eventual, quorum, strong)
         levels: dict[ConsistencyLevel, Level] = {
             ConsistencyLevel.EVENTUAL: eventual,
             ConsistencyLevel.CAUSAL: Causal(weak, versioned, self.past, announcer, self._lost_writes),

@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from msgspec import DecodeError, msgpack
 
+from zmesh.errors import JournalError
+from zmesh.state.notices import Notices
 from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Items
@@ -39,8 +42,9 @@ def readers_in(marker: CrdtItem) -> list[str]:
 class Markers:
     """Reads and writes markers in this node's copies, which the caller has made readable."""
 
-    def __init__(self, store: WeakStore) -> None:
+    def __init__(self, store: WeakStore, notices: Notices) -> None:
         self._store = store
+        self._notices = notices
 
     def items_of(self, key: str) -> Items:
         """Return the current items of a key, of all kinds."""
@@ -51,9 +55,9 @@ class Markers:
         return markers_in(self.items_of(key), self._store.ttls.now_ms())
 
     def write(
-        self, key: str, readers: list[str], ttl_s: float | None, *, hides: list[CrdtItem], replaces: Iterable[Dot]
-    ) -> Dot:
-        """Write a marker, and return its dot. Raises ``JournalError`` or ``LockLost``.
+        self, key: str, readers: list[str], ttl_s: float | None, *, hides: list[CrdtItem], replaces: Iterable[CrdtItem]
+    ) -> CrdtItem:
+        """Write a marker, and return it. Raises ``JournalError``.
 
         The marker's clock covers the weak values that it ``hides``, which tells them from those that cross its write.
         """
@@ -62,18 +66,34 @@ class Markers:
         shard = store.shard(use)
         expires_ms = 0 if ttl_s is None else store.expiry(ttl_s) + EXPIRY_MARGIN_MS
         clock = tuple(Dot(*entry) for entry in sorted(crdt_values.clock_of(hides).items()))
-        replaced = [dot for dot in replaces if dot in shard.items(key)]
+        replaced = self._present_dots(key, replaces)
         value = msgpack.encode(readers)
         item = shard.write(key, replaced, ItemKind.MARKER, b"", value, store.stamp(use, key), expires_ms, clock=clock)
         if expires_ms:
             store.ttls.start(use.number, key, item, expires_ms)
         store.wrote(use, key)
-        return item.dot
+        return item
 
-    def remove(self, key: str, dots: Iterable[Dot]) -> None:
-        """Remove items of a key, but no concurrent ones. Raises ``JournalError`` or ``LockLost``."""
-        present = [dot for dot in dots if dot in self.items_of(key)]
+    def announce(self, key: str, marker: CrdtItem) -> None:
+        """Make the receivers of this node's next messages wait for a marker, whose value has now been written.
+
+        Other writes get their notice at once. But a marker that is cut off with its writer must not block its key.
+        """
+        self._notices.wrote(self._store.use_of(key).number, key, marker.dot, marker.stamp)
+
+    def remove(self, key: str, items: Iterable[CrdtItem]) -> None:
+        """Remove items of a key, but no concurrent ones. Raises ``JournalError``."""
+        present = self._present_dots(key, items)
         if present:
             use = self._store.use_of(key)
             self._store.shard(use).remove(key, present)
             self._store.wrote(use, key)
+
+    def discard(self, key: str, markers: Iterable[CrdtItem]) -> None:
+        """Remove markers that have no value, unless the disk is full. They only cost readers a request."""
+        with suppress(JournalError):
+            self.remove(key, markers)
+
+    def _present_dots(self, key: str, items: Iterable[CrdtItem]) -> list[Dot]:
+        present = self.items_of(key)
+        return [item.dot for item in items if item.dot in present]

@@ -64,6 +64,7 @@ class StrongNames:
     def __init__(
         self,
         store: WeakStore,
+        markers: Markers,
         versioned: Versioned,
         sealed: SealedValues,
         eventual: Eventual,
@@ -76,7 +77,7 @@ class StrongNames:
         self._eventual = eventual
         self._quorum = quorum
         self._strong = strong
-        self.markers = Markers(store)
+        self.markers = markers
 
     def _local_copy(self, key: str) -> Shard:
         return self._store.shard(self._store.use_of(key))
@@ -130,10 +131,9 @@ class StrongNames:
     def _remove_abandoned(self, key: str, markers: list[CrdtItem]) -> None:
         """Remove old markers that have no value, so that the name is available without the Raft store again."""
         cutoff_ms = self._store.ttls.now_ms() - ABANDONED_AFTER_MS
-        abandoned = [marker.dot for marker in markers if crdt_values.milliseconds_of(marker.stamp) < cutoff_ms]
+        abandoned = [marker for marker in markers if crdt_values.milliseconds_of(marker.stamp) < cutoff_ms]
         if abandoned and self._store.access_check.may_write(key):
-            with suppress(JournalError):
-                self.markers.remove(key, abandoned)
+            self.markers.discard(key, abandoned)
 
     async def revisions(self, keys: Iterable[str]) -> dict[str, int | None]:
         """Return the revision of each marked key among ``keys``: 0 if it has no value, or None if that is unknown."""
@@ -158,7 +158,7 @@ class StrongNames:
             markers = self.markers.of(key)
             if await self._strong.item(key, timeout_s) is not None:
                 break
-            self.markers.remove(key, [marker.dot for marker in markers])
+            self.markers.remove(key, markers)
             with suppress(KeyIsStrong):
                 return await level.put(state, basis, ttl_s, timeout_s)
         return await self.put(state, basis, ttl_s, timeout_s)
@@ -248,16 +248,16 @@ class StrongNames:
             await self._replicate_marker(key, timeout_s)
             written = await self._strong.write(key, data, state.agent_id, conditions, ttl_s, timeout_s)
         except REFUSALS:
-            with suppress(JournalError):
-                self.markers.remove(key, [first_marker])
+            self.markers.discard(key, [first_marker])
             raise
-        # The caller must learn the outcome in the Raft store, and the first marker suffices if the disk is full now.
+        if written is None:
+            self.markers.discard(key, [first_marker])
+            return None
+        self.markers.announce(key, first_marker)
+        # The write has succeeded, and the first marker suffices if the disk is full now.
         with suppress(JournalError):
-            if written is None:
-                self.markers.remove(key, [first_marker])
-            else:
-                replaced = [first_marker, *(item.dot for item in (*markers, *weak_values))]
-                self.markers.write(key, readers, ttl_s, hides=weak_values, replaces=replaced)
+            replaced = [first_marker, *markers, *weak_values]
+            self.markers.write(key, readers, ttl_s, hides=weak_values, replaces=replaced)
         return written
 
     async def _replicate_marker(self, key: str, timeout_s: float) -> None:
@@ -277,13 +277,11 @@ class StrongNames:
     async def delete(self, key: str, timeout_s: float) -> None:
         """Delete a name in both stores."""
         _, shard = await self._eventual.readable_copy(key, timeout_s)
-        markers = [marker.dot for marker in self.markers.of(key)]
-        values = [dot for dot in shard.items(key) if dot not in markers]
+        markers = self.markers.of(key)
+        values = [item for item in shard.items(key).values() if item not in markers]
         await self._strong.delete(key, timeout_s)
         self.markers.remove(key, values)
-        # Without its value, a marker only costs readers a request.
-        with suppress(JournalError):
-            self.markers.remove(key, markers)
+        self.markers.discard(key, markers)
 
 
 def _is_unchanged(key: str, previous: KeyValue | None) -> tuple[Compare, ...]:

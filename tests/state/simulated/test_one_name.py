@@ -14,6 +14,7 @@ import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from zmesh import AgentNetwork, ConcurrentWrites, ConsistencyLevel, DistributedState, MinorityPartition
+from zmesh.testing import Delay, Rule
 
 EVENTUAL = ConsistencyLevel.EVENTUAL
 STRONG = ConsistencyLevel.STRONG
@@ -80,6 +81,7 @@ async def test_every_level_reads_replaces_and_deletes_the_writes_of_every_other(
 async def test_a_name_stays_strong_until_it_is_deleted(mesh: SimulatedMesh) -> None:
     state = (await mesh.node("a")).state
     await state.put("valve", b"shut", consistency=STRONG)
+    await state.counter("valve").delete()
     assert (await state.put("valve", b"open")).consistency_level is STRONG
     # Programs of earlier releases may mix both interfaces.
     assert await state.strong("valve").get() == b"open"
@@ -218,6 +220,30 @@ async def test_a_returned_write_is_found_without_its_machine(mesh: DirectedMesh)
     mesh.power_off(writer.name)
     await asyncio.sleep(SETTLE_S)
     assert await reader.call(data_at, reader.network, "valve") == b"shut"
+
+
+@directed
+async def test_the_receiver_of_a_message_finds_a_name_that_has_just_become_strong(mesh: DirectedMesh) -> None:
+    nodes = await three_machines(mesh)
+    for name in ("c", "d", "e"):
+        nodes.append(await mesh.node(name, voter=False))
+    writer = nodes[1]
+    reader = nodes[2]
+    keys = [f"valve {number}" for number in range(12)]
+
+    async def read(message: zmesh.AgentMessage) -> bytes:
+        return await data_at(reader.network, message.payload.decode()) or b""
+
+    await reader.agent(2, handler=read)
+    agent = await writer.agent(1)
+    await asyncio.sleep(15)
+    for key in keys:
+        await reader.call(data_at, reader.network, key)
+    # The markers are late, unless the reader gets them from the writer itself.
+    with mesh.rules(Rule(("store", "c", "d", "e"), (reader.name,), delay=Delay.fixed(0.2))):
+        for key in keys:
+            await put(writer, key, b"shut")
+            assert (await writer.call(agent.request, 2, key.encode())).payload == b"shut"
 
 
 @directed
