@@ -136,6 +136,7 @@ nav:
           - reference/delivery.md
           - reference/topics.md
           - reference/state.md
+          - reference/voters.md
           - reference/actors.md
           - reference/coordinator.md
       - Functions and jobs:
