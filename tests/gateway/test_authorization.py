@@ -16,7 +16,7 @@ from tests.gateway.support.clients import Client
 from tests.gateway.support.office import report as durable
 from tests.gateway.support.press import report as pausing
 from tests.gateway.support.simulated import at_desk
-from zmesh import Capability, NetworkError
+from zmesh import Capability, ConsistencyLevel, NetworkError
 from zmesh.frontend.authorization import TOKEN_POLL_S, AuthorizedRequest
 from zmesh.gateway.a2a.endpoint import METHODS
 from zmesh.gateway.mcp.assistant import TOOLS
@@ -597,8 +597,9 @@ async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_tak
 # -- what a write reveals ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, ConsistencyLevel.STRONG])
 @at_desk
-async def test_the_answer_to_a_write_is_the_same_whatever_a_key_holds_that_may_not_be_read(desk):
+async def test_the_answer_to_a_write_is_the_same_whatever_a_key_holds_that_may_not_be_read(desk, level):
     state, token = desk.network.state, desk.token(may=["write >"])
     client = await Client(desk).begin(token=token)
 
@@ -606,6 +607,7 @@ async def test_the_answer_to_a_write_is_the_same_whatever_a_key_holds_that_may_n
         for _ in range(2):
             await state.put(key, b"1234")
             await state.strong(key).put(b"1234")
+        await state.put(key, b"1234", consistency=level)
         await state.counter(key).add(4711)
 
     def http(method, target, **headers):

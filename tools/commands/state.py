@@ -1,8 +1,8 @@
 """``zmesh state``, which reads, writes and watches the shared state.
 
-The commands use the eventually consistent store, or with ``--strong`` the linearizable one. A value has a *kind*, such
-as "versioned" for plain bytes, the type of a CRDT, or "strong". One key can hold values of several kinds. Concurrent
-writes to a versioned value are all kept, as its *siblings*.
+The commands find a key at any consistency level, except that those of ``state.strong()`` need ``--strong``. A value has
+a *kind*, such as "versioned" for plain bytes, the type of a CRDT, or "strong". One key can hold values of several
+kinds. Concurrent writes to a versioned value are all kept, as its *siblings*.
 
 Each command yields its output as ``Report(event, lines, fields)``: the lines are for people, and the name of the event
 and the fields are for ``--json``.
@@ -40,7 +40,7 @@ def _value_text(value: Any) -> str:
 KEY = Argument("key", "the key", "KEY")
 PREFIX = Argument("prefix", "only keys with this prefix", "PREFIX", options={"nargs": "?", "default": ""})
 STRONG = Argument(
-    "--strong", "use the strongly consistent store: Raft, or etcd", options=SWITCH | {"dest": "is_strong"}
+    "--strong", "write a strong key, or find a key of state.strong()", options=SWITCH | {"dest": "is_strong"}
 )
 
 
@@ -60,14 +60,12 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
             found["strong"], _revision = item
     else:
         found = await state.contents(key)
+    if not found and not is_strong:
+        raise NoSuchKey(f"the key {key!r} does not exist (use --strong for a key of state.strong())")
     if not found:
         # The setting ``strong`` has the address of an etcd cluster, if one replaces the Raft store.
         store = "the Raft store" if context.network.config.strong is None else "the etcd store"
-        if is_strong:
-            where = f"looked in {store}"
-        else:
-            where = f"looked in the eventually consistent store; use --strong for {store}"
-        raise NoSuchKey(f"the key {key!r} does not exist ({where})")
+        raise NoSuchKey(f"the key {key!r} does not exist (looked in {store})")
     if not is_strong and "versioned" in found:
         # This call raises ``Refused`` if the value is encrypted for other nodes only.
         await state.siblings(key)

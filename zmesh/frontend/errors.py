@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.errors import HandledElsewhere, NetworkError, Refused, StoreFull, http_status
+from zmesh.errors import ConcurrentWrites, HandledElsewhere, NetworkError, Refused, StoreFull, http_status
 
 # An overloaded gateway tells clients to retry after this many seconds, unless it has a better estimate.
 BUSY_S: Final = 1
@@ -40,6 +40,17 @@ class ValueChanged(NetworkError):
     """A key of the shared state has changed since the caller read it."""
 
 
+class UnmergedConflicts(ConcurrentWrites):
+    """An update has met concurrent values. The message has the remedy for a client that is not written in Python."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.key!r} has {len(self.states)} concurrent values, so repeating the update will not help: read it "
+            "with its 'conflicts', merge them, and write with 'merged' (in Rust and Zig, clear 'conflicts'), or "
+            "overwrite the key"
+        )
+
+
 class ClientGone(HandledElsewhere):
     """The client closed its connection and did not return."""
 
@@ -60,7 +71,9 @@ _API_NAMES: Final[dict[type[NetworkError], str]] = {
     Unauthenticated: "NotLetIn",
     Overloaded: "TooMuch",
     KeyNotFound: "NoSuchKey",
-    StoreFull: "MinorityPartition",  # Clients see the name of its base class.
+    # Clients see the names of these errors' base classes.
+    StoreFull: "MinorityPartition",
+    UnmergedConflicts: "ConcurrentWrites",
 }
 _STATUSES: Final[dict[type[NetworkError], int]] = {Unauthenticated: 401, KeyNotFound: 404, ValueChanged: 412}
 

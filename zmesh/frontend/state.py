@@ -4,7 +4,8 @@ A client that may write a key but not read it learns nothing about the key from 
 value, and not whether it existed.
 
 A *strong* key is in the Raft store, and has a revision. All other keys are in the *weak* store, where concurrent writes
-leave several values, called *siblings*. A vector clock tells which of them a writer has *seen*, and so replaces.
+leave several values, called *siblings*. A vector clock tells which of them a writer has *seen*, and so replaces. A name
+that was written as strong stays so at every level. Only the keys of ``state.strong()`` must be asked for as strong.
 
 A weak key can hold an ordinary value and CRDTs, such as a counter, side by side. Its *contents* are a dict with one
 entry for each such *kind*.
@@ -15,7 +16,7 @@ A value that JSON cannot hold unchanged, such as an array, is stored *packed*, a
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any, Final
 
@@ -23,11 +24,13 @@ import msgspec
 
 import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
-from zmesh.errors import ConcurrentWrites, LockLost, Refused
+from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition, Refused, UsageError
 from zmesh.frontend.authorization import ClientRights, with_rights_changes
-from zmesh.frontend.errors import ValueChanged
+from zmesh.frontend.errors import UnmergedConflicts, ValueChanged
 from zmesh.frontend.json_input import for_json
 from zmesh.node.state_codec import readable_bytes, readable_value
+from zmesh.state.api.basis import BLIND, REVISION, Basis, WriteKind, joined_clocks
+from zmesh.state.protocol.crdt import VectorClock
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -41,12 +44,13 @@ EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 class WriteResult(msgspec.Struct, frozen=True):
     """The result of a write. It is empty for a caller who may not read the key."""
 
-    # For a strong key, the version is its revision.
     version: int = 0
     # The vector clock with which a later write replaces only this value.
     seen: dict[str, int] = {}
     replicas: list[str] = []
     replaced: list[bytes] = []
+    # The written value, not encrypted.
+    value: DistributedState | None = None
 
 
 class KeyState(msgspec.Struct, frozen=True):
@@ -60,11 +64,7 @@ class KeyState(msgspec.Struct, frozen=True):
     @property
     def seen(self) -> dict[str, int]:
         """The vector clock with which a write replaces the value and its conflicts, but no later write."""
-        clock: dict[str, int] = {}
-        for state in filter(None, (self.value, *self.conflicts)):
-            for replica, counter in state.vector_clock.items():
-                clock[replica] = max(counter, clock.get(replica, 0))
-        return clock
+        return joined_clocks(filter(None, (self.value, *self.conflicts)))
 
     def details(self, content: Callable[[bytes], dict[str, object]]) -> dict[str, object]:
         """The value's version, writer and conflicts for a reply. ``content`` returns the fields for a value's bytes."""
@@ -152,11 +152,19 @@ class ClientState:
         current = None if found is None else self._in_client_format(found)
         return KeyState(key, current, [self._in_client_format(sibling) for sibling in conflicts], other)
 
+    async def read_after(self, key: str, consistency: ConsistencyLevel, written: WriteResult) -> KeyState:
+        """Read a key with its conflicts, for the reply to a write. That reply must not report the write as failed."""
+        try:
+            return await self.read(key, consistency, with_conflicts=True)
+        except MinorityPartition:
+            return KeyState(key, written.value and self._in_client_format(written.value))
+
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
-        """The value of a strong key and its revision, or None."""
-        self._rights.check(READ, key)
-        item = await self._state.strong(key, **self._timeout_option).item()
-        return None if item is None else (readable_bytes(item.value), item.mod_revision)
+        """A key's value at strong consistency and its revision, or None. The revision of a weak value is 0."""
+        found = await self.get(key, ConsistencyLevel.STRONG)
+        if found is None:
+            return None
+        return found.data, found.vector_clock.get(REVISION, 0)
 
     async def siblings(self, key: str) -> list[DistributedState]:
         """Return all concurrent values of a key, the latest last."""
@@ -269,7 +277,8 @@ class ClientState:
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
         """Yield the value of a strong key, and then each new one; None while it has none."""
         self._rights.check(READ, key)
-        async with aclosing(self._state.strong(key, **self._timeout_option).watch()) as values:
+        shared_key = self._state.key(key, consistency=ConsistencyLevel.STRONG, **self._timeout_option)
+        async with aclosing(shared_key.watch()) as values:
             async for value in values:
                 yield value and readable_bytes(value)
 
@@ -282,14 +291,23 @@ class ClientState:
     async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None, agent_id: int = 0) -> WriteResult:
         """Write bytes that replace all values that a key has now, including concurrent ones."""
         self._rights.check(WRITE, key)
+        siblings = await self._siblings_to_replace(key)
+        basis = BLIND
+        if len(siblings) > 1:
+            # Under the conflict policy ``KEEP_ALL``, a blind write would keep them.
+            basis = Basis(WriteKind.OVERWRITE, joined_clocks(siblings))
+        given = DistributedState(state_id=key, agent_id=agent_id, data=data)
+        return await self._write(given, basis, ttl_s, replaced=siblings)
+
+    async def _siblings_to_replace(self, key: str) -> list[DistributedState]:
+        """Return a key's values as far as this node can read them. An overwrite must also succeed without them."""
         try:
-            siblings_seen = await self._state.siblings(key) if self._state.may_read(key) else None
+            return await self._state.siblings_to_overwrite(key) if self._state.may_read(key) else []
         except Refused:
             # The present value is encrypted for other nodes only.
             if self.may_read(key):
                 raise
-            siblings_seen = None
-        return await self._put(key, data, EVENTUAL, ttl_s, siblings_seen, agent_id)
+            return []
 
     async def put(
         self,
@@ -301,34 +319,80 @@ class ClientState:
         seen: Mapping[str, int] | None = None,
         agent_id: int = 0,
     ) -> WriteResult:
-        """Write a key. With ``seen``, a strong key that has changed meanwhile raises ``ValueChanged``."""
-        # A strong key can be written in two ways. Only ``put_strong`` supports a condition and a ttl, and only ``_put``
-        # records which agent has written. If the caller asks for both, the agent is not recorded.
-        has_condition_or_ttl = seen is not None or ttl_s is not None
-        if consistency is ConsistencyLevel.STRONG and (has_condition_or_ttl or not agent_id):
-            # For a strong key, ``seen`` has the form {"strong": REVISION}.
-            revision = None if seen is None else seen.get(STRONG, 0)
-            return await self.put_strong(key, data, ttl_s=ttl_s, revision=revision)
-        self._rights.check(WRITE, key)
-        siblings_seen = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
-        return await self._put(key, data, consistency, ttl_s, siblings_seen, agent_id)
+        """Write a key. If it has changed since it was ``seen``, a weak key keeps both values as siblings.
 
-    async def _put(
+        A strong key raises ``ValueChanged`` then. Its ``seen`` has its revision, and is empty if it must be new.
+        """
+        self._rights.check(WRITE, key)
+        given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
+        if seen is None:
+            return await self._write(given, BLIND, ttl_s)
+        clock = _checked_clock(seen)
+        if consistency is ConsistencyLevel.STRONG or REVISION in clock:
+            with self._conditional(key):
+                return await self._write(given, Basis(WriteKind.UPDATE, clock), ttl_s)
+        return await self._write(given, Basis(WriteKind.KEEP_UNSEEN, clock), ttl_s)
+
+    async def update(
         self,
         key: str,
         data: bytes,
         consistency: ConsistencyLevel,
+        *,
         ttl_s: float | None,
-        siblings_seen: list[DistributedState] | None,
+        seen: Mapping[str, int],
+        is_merged: bool,
         agent_id: int,
     ) -> WriteResult:
+        """Like ``put``, but raise ``ConcurrentWrites`` rather than keep or replace a value that the client ignored.
+
+        ``seen`` may cover the conflicts that were read with the value. They count as seen only if ``is_merged``.
+        """
+        if consistency is ConsistencyLevel.STRONG:
+            return await self.put(key, data, consistency, ttl_s=ttl_s, seen=seen, agent_id=agent_id)
+        self._rights.check(WRITE, key)
+        self._rights.check(READ, key)
+        clock = _checked_clock(seen)
+        given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
         try:
-            written = await self._state.put(
-                key, data, consistency=consistency, agent_id=agent_id, ttl_s=ttl_s, seen=siblings_seen
-            )
-        except ConcurrentWrites:
+            if not is_merged and len(await self._state.siblings(key)) > 1:
+                # The clock of a plain read covers only those conflicts that an update may replace without a merge.
+                present = await self._state.get(key, consistency=consistency, **self._timeout_option)
+                if present is not None and _covers(clock, present):
+                    clock = dict(present.vector_clock)
+            return await self._write(given, Basis(WriteKind.UPDATE, clock), ttl_s)
+        except ConcurrentWrites as conflict:
+            if len(conflict.states) > 1:
+                raise UnmergedConflicts(key, conflict.states) from None
+            raise
+
+    async def put_strong(
+        self, key: str, data: bytes, *, ttl_s: float | None = None, revision: int | None = None
+    ) -> WriteResult:
+        """Write a strong key, if it still has ``revision``; 0 for a key that must be new. Raises ``ValueChanged``.
+
+        The result's version is the new revision.
+        """
+        seen = None if revision is None else {REVISION: revision}
+        written = await self.put(key, data, ConsistencyLevel.STRONG, ttl_s=ttl_s, seen=seen)
+        return WriteResult(written.seen.get(REVISION, 0), written.seen)
+
+    async def _write(
+        self, given: DistributedState, basis: Basis, ttl_s: float | None, replaced: Sequence[DistributedState] = ()
+    ) -> WriteResult:
+        """Make a write that is authorized, and wait until it is on the disk."""
+        key = given.state_id
+        if given.agent_id and basis.seen:
+            # With this clock, the store recognizes the agent's own earlier writes.
+            given.vector_clock = basis.seen
+        try:
+            written = await self._state.put_based_on(given, basis, ttl_s=ttl_s, **self._timeout_option)
+        except ConcurrentWrites as conflict:
             if self.may_read(key):
                 raise
+            if basis.kind is WriteKind.KEEP_UNSEEN and len(conflict.states) <= 1:
+                # The key is strong, and has no room for a sibling. An error would reveal that it has a value.
+                return await self._write(given, BLIND, ttl_s)
             raise Refused(
                 f"the key {key!r} has too many conflicting concurrent values: a client with read permission must "
                 "overwrite them before more writes are accepted"
@@ -337,35 +401,33 @@ class ClientState:
         if not self.may_read(key):
             return WriteResult()
         return WriteResult(
-            written.version, written.vector_clock, written.replicas, [sibling.data for sibling in siblings_seen or ()]
+            version=written.version,
+            seen=written.vector_clock,
+            replicas=written.replicas,
+            replaced=[sibling.data for sibling in replaced],
+            value=msgspec.structs.replace(written, data=given.data),
         )
 
-    async def put_strong(
-        self, key: str, data: bytes, *, ttl_s: float | None = None, revision: int | None = None
-    ) -> WriteResult:
-        """Write a strong key, if it still has ``revision``; 0 for a key that must be new. Raises ``ValueChanged``."""
-        with self._writing_strong(key, revision) as fence:
-            written = await self._state.strong(key, **self._timeout_option).put(data, ttl_s=ttl_s, fence=fence)
-        return WriteResult(written, {STRONG: written}) if self.may_read(key) else WriteResult()
+    @contextmanager
+    def _conditional(self, key: str) -> Iterator[None]:
+        """Authorize a write that requires a revision of a strong key, and raise ``ValueChanged`` if it has another."""
+        # This needs the right to read, because the outcome reveals when the key was last written.
+        self._rights.check(READ, key)
+        try:
+            yield
+        except (ConcurrentWrites, LockLost):
+            # The store raises ``LockLost`` for any fence that no longer holds, even without a lock.
+            raise ValueChanged(f"{key!r} has changed since you read it: read it again") from None
 
     async def delete_strong(self, key: str, *, revision: int | None = None) -> bool:
         """Delete a strong key. ``revision`` is a condition as in ``put_strong``, and the result is as in ``delete``."""
-        with self._writing_strong(key, revision) as fence:
-            existed = await self._state.strong(key, **self._timeout_option).delete(fence=fence)
-        return existed or not self.may_read(key)
-
-    @contextmanager
-    def _writing_strong(self, key: str, revision: int | None) -> Iterator[zmesh.Fence | None]:
-        """Authorize a strong write, and yield the fence that makes it conditional on ``revision``, if there is one."""
         self._rights.check(WRITE, key)
-        # A conditional write needs the right to read, because its outcome reveals when the key was last written.
+        strong = self._state.strong(key, **self._timeout_option)
         if revision is not None:
-            self._rights.check(READ, key)
-        try:
-            yield None if revision is None else zmesh.Fence(key, revision)
-        except LockLost:
-            # The store raises ``LockLost`` for any fence that no longer holds, even without a lock.
-            raise ValueChanged(f"{key!r} has changed since you read it: read it again") from None
+            with self._conditional(key):
+                return await strong.delete(fence=zmesh.Fence(key, revision))
+        # If the Raft store does not have the key, the weak store may.
+        return await strong.delete() or await self.delete(key)
 
     async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:
         """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""
@@ -390,12 +452,26 @@ class ClientState:
         return value if self.may_read(key) else None
 
 
+def _checked_clock(seen: Mapping[str, int]) -> dict[str, int]:
+    """Return a client's vector clock, which is stored and sent with its write. Raises ``UsageError``."""
+    if seen == {REVISION: 0}:
+        # No key has this revision, so it stands for an absent one.
+        return {}
+    try:
+        return msgspec.convert(seen, VectorClock)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"'seen' must be that of a value that was read: {error}") from None
+
+
+def _covers(clock: Mapping[str, int], state: DistributedState) -> bool:
+    return all(counter <= clock.get(name, 0) for name, counter in state.vector_clock.items())
+
+
 def _conflicts_of(found: DistributedState, siblings: list[DistributedState]) -> list[DistributedState]:
     """Return the siblings other than ``found``, or none if a write has replaced that value since it was read."""
     # The clock of ``found`` also covers the values that it has won against, so it is the latest covered sibling.
     for sibling in reversed(siblings):
-        is_covered = all(counter <= found.vector_clock.get(name, 0) for name, counter in sibling.vector_clock.items())
-        if is_covered and sibling.data == found.data:
+        if _covers(found.vector_clock, sibling) and sibling.data == found.data:
             return [other for other in siblings if other is not sibling]
     return []
 

@@ -161,6 +161,11 @@ class LocalState:
     async def siblings(self, key: str) -> list[DistributedState]:
         return list(map(self._sealed.opened, await self._stored_siblings(key)))
 
+    async def siblings_to_overwrite(self, key: str) -> list[DistributedState]:
+        """Unlike a read, this waits only as long as an overwrite, and does not make the next write provisional."""
+        shard = await self.weak.readable(self.weak.use_of(key), key, is_overwrite=True)
+        return list(map(self._sealed.opened, self.versioned.stored(shard, key)))
+
     async def latest_data(self, key: str) -> bytes | None:
         """Return the data of a key's latest value, which stays encrypted if it is sealed for other nodes."""
         found = await self._stored_siblings(key)

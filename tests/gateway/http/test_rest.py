@@ -151,6 +151,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
         assert answers["GET", "/v1/state/door?strong=true"] == (200, b"1234")
         assert answers["POST", "/v1/counter/visits?add=3"] == (200, 3)
         assert answers["GET", "/v1/state"][1] == [
+            {"key": "door", "kind": "versioned", "payload": "1234", "encoding": "utf-8"},
             {"key": "rooms/hall", "kind": "versioned", "payload": "/w==", "encoding": "base64"},
             {"key": "visits", "kind": "counter", "value": 3},
         ]
@@ -338,8 +339,8 @@ async def test_a_caller_waits_as_long_as_it_says_and_for_what_it_says(desk):
 @at_desk
 async def test_strong_keys_and_others_are_listed_and_removed_apart(desk):
     token = desk.token()
-    for strong in ("false", "true"):
-        await desk.call("PUT", f"/v1/state/{strong}?strong={strong}", token)
+    await desk.network.state.put("false", b"")
+    await desk.network.state.strong("true").put(b"")
     for strong in ("false", "true"):
         _, listed = await desk.call("GET", f"/v1/state?strong={strong}", token)
         assert [value["key"] for value in json.loads(listed)] == [strong]

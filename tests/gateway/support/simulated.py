@@ -57,8 +57,9 @@ class Exchange:
 class Desk:
     """The node ``desk``, whose agent 7 shouts, and its gateway."""
 
-    def __init__(self, network):
+    def __init__(self, network, host=None):
         self.network = network
+        self.host = host
         self.limit(Limits())
 
     def limit(self, limits):
@@ -90,28 +91,38 @@ class Desk:
         return sorted(agent.metadata["token"] for agent in self.network.registry.agents() if "token" in agent.metadata)
 
 
-def at_desk(test, nodes=()):
-    """Make a test of a coroutine function whose first argument is a ``Desk``. ``nodes`` names further ones."""
+def at_desk(test, nodes=(), elsewhere=None):
+    """Make a test of a coroutine function whose first argument is a ``Desk``.
+
+    ``nodes`` names further nodes. With ``elsewhere``, each of them has a gateway too, and runs that function with it.
+    """
 
     @functools.wraps(test)
     def runs(tmp_path, **arguments):
         simulation, ended = Simulation(0), []
 
+        def network_with_tokens(place):
+            settings = PLAIN_SETTINGS | {"mesh": "simulated", "node_id": place.name, "home": tmp_path}
+            return AgentNetwork(NetworkConfig(**settings), place.planes)
+
         async def main(place):
-            settings = PLAIN_SETTINGS | {"mesh": "simulated", "node_id": "desk", "home": tmp_path}
-            async with AgentNetwork(NetworkConfig(**settings), place.planes) as network:
+            async with network_with_tokens(place) as network:
                 await network.register_agent(7, ["shout"], handler=lambda message: message.payload.upper())
-                await test(Desk(network), **arguments)
+                await test(Desk(network, simulation.world.host(place.name)), **arguments)
                 ended.append(True)
 
         async def stay(place):
             async with place.network:
                 await asyncio.Event().wait()
 
+        async def serve(place):
+            async with network_with_tokens(place) as network:
+                await elsewhere(Desk(network, simulation.world.host(place.name)))
+
         async def director():
             simulation.start("desk", main)
             for name in nodes:
-                simulation.start(name, stay)
+                simulation.start(name, stay if elsewhere is None else serve)
             async with asyncio.timeout(LONGEST_S):
                 while not ended:  # noqa: ASYNC110  # the host has a loop of its own
                     await asyncio.sleep(1.0)

@@ -353,6 +353,32 @@ async def test_a_strong_key_is_watched_with_its_writer(front):
     assert "ValueChanged" in await agent.call("put", key="door", consistency="strong", value=1, seen={})
 
 
+@pytest.mark.parametrize("consistency", ["eventual", "causal", "quorum", "strong"])
+@with_frontend
+async def test_an_update_fails_if_the_key_has_changed_since_it_was_read(front, consistency):
+    agent = await registered(front)
+    refusal = "ValueChanged" if consistency == "strong" else "ConcurrentWrites"
+
+    async def update(value, seen):
+        return await agent.call("put", key="roster", consistency=consistency, value=value, seen=seen, update=True)
+
+    created = await agent.call("put", key="roster", consistency=consistency, value="ada")
+    updated = await update("ada, bob", created["seen"])
+    assert (await update("ada, cy", created["seen"])).startswith(refusal)
+    assert await agent.call("get", key="roster") == {"value": "ada, bob", **updated}
+    await agent.call("delete", key="roster", consistency=consistency)
+    assert (await update("ada, bob, cy", updated["seen"])).startswith(refusal)
+
+
+@with_frontend
+async def test_an_update_needs_a_clock_and_the_right_to_read(front):
+    agent = ProgramAgent(front, front.keys(may=["write roster"]))
+    assert (await agent.call("put", key="roster", value=1, update=True, seen={"desk~1": 1})).startswith("Refused")
+    assert "an update needs 'seen'" in await agent.call("put", key="roster", value=1, update=True)
+    assert "no effect without 'update'" in await agent.call("put", key="roster", value=1, merged=True)
+    assert "'seen' must be" in await agent.call("put", key="roster", value=1, seen={"desk~1": 0})
+
+
 def test_the_clock_of_a_key_covers_the_conflicts_from_other_nodes():
     clocks = {"desk": 3, "rack": 1}, {"desk": 2, "rack": 4}
     value, conflict = (zmesh.DistributedState(state_id="k", agent_id=0, vector_clock=clock) for clock in clocks)

@@ -70,10 +70,7 @@ def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zme
     assert zmesh_run("state", "delete", "photo") == (0, b"the key did not exist\n", "")
     code, output, told = zmesh_run("state", "get", "photo")
     assert (code, output) == (4, b"")
-    assert told == (
-        "zmesh: the key 'photo' does not exist (looked in the eventually consistent store; use --strong for the "
-        "Raft store)\n"
-    )
+    assert told == "zmesh: the key 'photo' does not exist (use --strong for a key of state.strong())\n"
 
 
 def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
@@ -128,10 +125,12 @@ def test_changes_are_watched_until_interrupted(home: Path, zmesh_run: Run) -> No
         assert watch.wait() == (0, "")
 
 
-def test_strong_keys_are_others(zmesh_run: Run) -> None:
+def test_a_strong_key_is_found_with_or_without_the_flag(zmesh_run: Run) -> None:
     assert events(zmesh_run("state", "put", "boss", "ann", "--strong", "--json"))[0]["event"] == "written"
     assert zmesh_run("state", "get", "boss", "--strong") == (0, b"ann", "")
-    assert zmesh_run("state", "get", "boss")[0] == 4
+    assert zmesh_run("state", "get", "boss") == (0, b"ann", "")
+    assert zmesh_run("state", "list", "boss")[1].endswith(b"ann\n")
+    assert zmesh_run("state", "watch", "bo", "--count", "1")[1].endswith(b"boss  ann\n")
     assert zmesh_run("state", "list", "--strong")[:2] == (0, b"boss  strong  ann\n")
     assert zmesh_run("state", "watch", "boss", "--strong", "--count", "1")[1].endswith(b"boss  ann\n")
     assert zmesh_run("state", "delete", "boss", "--strong")[:2] == (0, b"deleted\n")

@@ -526,7 +526,7 @@ def _message_fields(message: AgentMessage) -> dict[str, object]:
 
 
 class StrongParams(QueryParams, frozen=True):
-    strong: Annotated[bool, Meta(description="use the strongly consistent store: Raft, or etcd")] = False
+    strong: Annotated[bool, Meta(description="write a strong key, or find a key of state.strong()")] = False
 
 
 class ListParams(StrongParams, frozen=True):
@@ -600,14 +600,12 @@ async def value(request: Request, params: StrongParams) -> Response:
         if item is None:
             raise KeyNotFound(f"the key {key!r} does not exist")
         found, revision = item
-        headers["ETag"] = f'"{revision}"'
+        if revision:
+            headers["ETag"] = f'"{revision}"'
     else:
         kinds = await _state_of(request).contents(key)
         if not kinds:
-            raise KeyNotFound(
-                f"the key {key!r} does not exist in the eventually consistent store: for the strongly consistent one, "
-                "add ?strong=true"
-            )
+            raise KeyNotFound(f"the key {key!r} does not exist: for a key of state.strong(), add ?strong=true")
         # A key can have several kinds of contents. Prefer the value that ``put`` wrote.
         found = kinds.get("versioned", next(iter(kinds.values())))
     if isinstance(found, bytes):
@@ -676,7 +674,7 @@ async def counter(request: Request, params: AddParams) -> Response:
 
 @operation("GET", "/v1/watch", ListParams, {"value": Value})
 async def watch(request: Request, params: ListParams) -> Response:
-    """List the keys with this prefix and their values, then report each change. A strong key must be named in full."""
+    """List the keys with this prefix and their values, then report each change. ``strong`` watches one whole key."""
     store = _state_of(request)
     changes = _strong_changes(store, params.prefix) if params.strong else _changes(store, params.prefix)
     return await event_stream(request, changes)

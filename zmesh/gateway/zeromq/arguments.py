@@ -127,6 +127,9 @@ class PutArguments(_FromAgent):
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     ttl_s: float | None = None
     seen: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]] | None = None
+    # An update fails if the key has changed since it was ``seen``, or has conflicts that the client has not ``merged``.
+    update: bool = False
+    merged: bool = False
 
 
 class AddArguments(ServiceArguments):

@@ -41,7 +41,7 @@ from zmesh.base.process.tasks import TIMER_RESOLUTION_S
 from zmesh.frontend.authorization import act_to_join
 from zmesh.frontend.errors import ClientError, KeyNotFound
 from zmesh.frontend.events import EventBuffer, message_numbers
-from zmesh.frontend.state import ClientState, KeyState
+from zmesh.frontend.state import ClientState, KeyState, WriteResult
 from zmesh.frontend.topics import clear_retained, prepare_publish, publish_payload
 from zmesh.gateway.services import agents, functions
 from zmesh.gateway.services.jobs import ClientJobs
@@ -467,21 +467,36 @@ class MajordomoOperations:
         raise NotJoined("the gateway's node has left the mesh: repeat the request when it has restarted")
 
     async def _put(self, given: PutArguments, encoding: Encoding) -> object:
-        data = value_to_store(*given.payload(encoding))
-        writer = self._registered_agent(given.from_agent)
-        agent_id = 0 if writer is None else writer.agent_id
-        # ``seen`` names the version that the client has read. Without it, the write replaces all concurrent values too.
-        if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
-            written = await self._state.replace(given.key, data, ttl_s=given.ttl_s, agent_id=agent_id)
-        else:
-            written = await self._state.put(
-                given.key, data, given.consistency, ttl_s=given.ttl_s, seen=given.seen, agent_id=agent_id
-            )
+        written = await self._write(given, value_to_store(*given.payload(encoding)))
         if given.details and self._state.may_read(given.key):
-            found = await self._state.read(given.key, given.consistency, with_conflicts=True)
+            found = await self._state.read_after(given.key, given.consistency, written)
             # The reply always has ``seen``, even if the key has been deleted since the write.
             return {"seen": {}} | _key_fields(found, encoding, is_raw=given.data is not None)
         return {"seen": written.seen}
+
+    async def _write(self, given: PutArguments, data: bytes) -> WriteResult:
+        writer = self._registered_agent(given.from_agent)
+        agent_id = 0 if writer is None else writer.agent_id
+        if given.update:
+            if not given.seen:
+                raise UsageError("an update needs 'seen': pass that of the value that was read")
+            return await self._state.update(
+                given.key,
+                data,
+                given.consistency,
+                ttl_s=given.ttl_s,
+                seen=given.seen,
+                is_merged=given.merged,
+                agent_id=agent_id,
+            )
+        if given.merged:
+            raise UsageError("'merged' has no effect without 'update': pass both, or neither")
+        # ``seen`` names the version that the client has read. Without it, the write replaces all concurrent values too.
+        if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
+            return await self._state.replace(given.key, data, ttl_s=given.ttl_s, agent_id=agent_id)
+        return await self._state.put(
+            given.key, data, given.consistency, ttl_s=given.ttl_s, seen=given.seen, agent_id=agent_id
+        )
 
     async def _add(self, given: AddArguments, _: Encoding) -> object:
         if given.amount == 0:
