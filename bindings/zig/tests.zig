@@ -89,6 +89,47 @@ test "state has versions and conflicts, and can be watched" {
     try expectEqual(1, (try network.getState(arena, "zig/a", .eventual)).conflicts.len);
 }
 
+test "an update fails if the key has changed, and an overwrite does not" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    const id = try network.registerAgent(0, &.{}, .{});
+    const new: zmesh.DistributedState = .{ .state_id = "zig.roster", .agent_id = id, .data = "new" };
+    const overwritten = try network.syncState(arena, new);
+    const first = try network.getState(arena, "zig.roster", .eventual);
+    const second = try network.getState(arena, "zig.roster", .eventual);
+    const updated = try network.syncState(arena, first);
+    try expectError(error.ConcurrentWrites, network.syncState(arena, second));
+    for ([_]zmesh.DistributedState{ first, overwritten, new }) |overwrite| _ = try network.syncState(arena, overwrite);
+    try expectError(error.ConcurrentWrites, network.syncState(arena, second));
+    try expectError(error.ConcurrentWrites, network.syncState(arena, updated));
+}
+
+test "concurrent updates must be merged" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    _ = try network.syncState(arena, .{ .state_id = "zig.crossed", .data = "ada;" });
+    _ = try network.call(?u8, arena, "cross", .{ .key = "zig.crossed" }, false);
+    var state = try network.getState(arena, "zig.crossed", .eventual);
+    try expectError(error.ConcurrentWrites, network.syncState(arena, state));
+    state.data = try std.mem.concat(arena, u8, &.{ state.data, state.conflicts[0] });
+    state.conflicts = &.{};
+    const merged = try network.syncState(arena, state);
+    try expectString("bob;ada;", merged.data);
+    try expectEqual(0, merged.conflicts.len);
+}
+
+test "a strong key is read and watched without its level" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    try network.watchState("zig.board/");
+    const task: zmesh.DistributedState = .{ .state_id = "zig.board/1", .data = "open", .consistency_level = .strong };
+    _ = try network.syncState(arena, task);
+    try expectString("open", (try network.receive(arena, patience_ms)).item.state.data);
+    const read = try network.getState(arena, "zig.board/1", .eventual);
+    _ = try network.syncState(arena, task);
+    try expectError(error.ConcurrentWrites, network.syncState(arena, read));
+}
+
 test "a checked write fails if the key was created or changed" {
     var network = try join(try config(&.{"NODE"}));
     defer network.leaveNetwork();

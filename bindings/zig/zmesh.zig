@@ -23,7 +23,7 @@ pub const Error = error{
 } || NodeError;
 
 /// The node's errors, which `lastError` explains. `RequestFailed` stands for all that are not listed.
-pub const NodeError = error{ Refused, UnknownAgent, UnknownFunction, AgentExists, InvalidArguments, HandlerFailed, NoSuchKey, ValueChanged, TooMuch, RequestFailed };
+pub const NodeError = error{ Refused, UnknownAgent, UnknownFunction, AgentExists, InvalidArguments, HandlerFailed, NoSuchKey, ValueChanged, ConcurrentWrites, MinorityPartition, JournalError, TooMuch, RequestFailed };
 
 pub const NetworkConfig = struct {
     /// One node is used at a time, as in "tcp://desk:5555" or "tcp://[::1]:5555". The strings of a config must
@@ -97,11 +97,20 @@ pub const DistributedState = struct {
     data: []const u8,
     /// A number that grows with each write. A watch reports a deleted key with 0.
     version: u64 = 0,
-    /// The writes that this value follows. A write keeps later ones as conflicts, unless its clock is empty.
+    /// The writes that this value follows. It is empty for a new state.
     vector_clock: VectorClock = .{},
     consistency_level: ConsistencyLevel = .eventual,
-    /// The values that were written concurrently.
+    /// The values that were written concurrently. To resolve them, merge them into `data`, and empty this list.
     conflicts: []const []const u8 = &.{},
+    /// Whether the state has been written since it was read, or is the result of an overwrite. The library keeps this
+    /// in the arena of `vector_clock`, so that it can change it for a state that is passed by value.
+    is_written: ?*bool = null,
+
+    fn isUpdate(self: DistributedState) bool {
+        if (self.vector_clock.map.count() == 0) return false;
+        const is_written = self.is_written orelse return true;
+        return !is_written.*;
+    }
 };
 
 /// A durable event has the same `message_id` each time that it is delivered.
@@ -258,7 +267,11 @@ pub const AgentNetwork = struct {
         return self.sendMessage(.{ .from_agent = from_agent, .payload = payload });
     }
 
-    /// Writes a value, and returns the key's state. To update it, change its `data` and pass it again.
+    /// Writes a value, and returns the key's state.
+    ///
+    /// The first write of a state that was read, or that an update has returned, is an *update*. It fails with
+    /// `error.ConcurrentWrites` if the key has changed since, or has updates in `conflicts` that are not merged.
+    /// Other writes overwrite the key. At `.strong`, every outdated state fails with `error.ValueChanged`.
     pub fn syncState(self: *AgentNetwork, arena: Allocator, state: DistributedState) Error!DistributedState {
         return self.putState(arena, state, state.vector_clock.map.count() > 0);
     }
@@ -267,7 +280,7 @@ pub const AgentNetwork = struct {
     /// read, or exists although `state` is new.
     pub fn syncStateChecked(self: *AgentNetwork, arena: Allocator, state: DistributedState) Error!DistributedState {
         if (state.consistency_level != .strong) {
-            return self.noteError("InvalidArguments", "a checked write needs the level .strong: at other levels, merge the `conflicts`");
+            return self.noteError("InvalidArguments", "a checked write needs the level .strong: at other levels, use syncState");
         }
         return self.putState(arena, state, true);
     }
@@ -276,10 +289,15 @@ pub const AgentNetwork = struct {
         // A state that was read may name another program's agent.
         const writer = if (self.streamOf(state.agent_id) != null) state.agent_id else 0;
         const seen = if (sends_clock) state.vector_clock else null;
-        const given = .{ .key = state.state_id, .consistency = state.consistency_level, .seen = seen, .details = true };
+        const is_update = state.isUpdate();
+        const is_merged = is_update and state.conflicts.len == 0;
+        const given = .{ .key = state.state_id, .consistency = state.consistency_level, .seen = seen, .update = is_update, .merged = is_merged, .details = true };
         const body = try encode(arena, .{given}, .{ .bytes = state.data });
         const result = try self.perform(arena, .{ .service = "zmesh.put", .bodies = &.{body}, .from_agent = writer });
-        return (try parse(Item, arena, result)).state(arena, state.state_id, state.consistency_level);
+        if (state.is_written) |is_written| is_written.* = true;
+        const written = try (try parse(Item, arena, result)).state(arena, state.state_id, state.consistency_level);
+        written.is_written.?.* = !is_update;
+        return written;
     }
 
     /// Ends the agents and subscriptions, and frees the network.
@@ -329,7 +347,7 @@ pub const AgentNetwork = struct {
         return (try self.call(Item, arena, "zmesh.get", given, true)).state(arena, state_id, level);
     }
 
-    /// Makes `receive` deliver each eventually consistent key with the prefix, and then its changes. It leaves out CRDTs.
+    /// Makes `receive` deliver each key with the prefix, and then its changes. It leaves out CRDTs.
     pub fn watchState(self: *AgentNetwork, prefix: []const u8) Error!void {
         _ = try self.open("zmesh.watch", .{ .prefix = prefix, .raw = true });
     }
@@ -617,7 +635,7 @@ pub const AgentNetwork = struct {
         self.error_text.print(self.gpa, "{s}: {s}", .{ name, message }) catch return error.OutOfMemory;
         if (eql(u8, name, "NotLetIn")) return error.KeysRejected;
         if (eql(u8, name, "RequestTimeout")) return error.Timeout;
-        const listed = [_]NodeError{ error.Refused, error.UnknownAgent, error.UnknownFunction, error.AgentExists, error.InvalidArguments, error.HandlerFailed, error.NoSuchKey, error.ValueChanged, error.TooMuch };
+        const listed = [_]NodeError{ error.Refused, error.UnknownAgent, error.UnknownFunction, error.AgentExists, error.InvalidArguments, error.HandlerFailed, error.NoSuchKey, error.ValueChanged, error.ConcurrentWrites, error.MinorityPartition, error.JournalError, error.TooMuch };
         for (listed) |known| if (eql(u8, name, @errorName(known))) return known;
         return error.RequestFailed;
     }
@@ -890,7 +908,9 @@ const Item = struct {
         const conflicts = try arena.alloc([]const u8, self.conflicts.len);
         for (conflicts, self.conflicts) |*each, conflict| each.* = try decode(arena, conflict.data);
         const data = try decode(arena, self.data orelse "");
-        return .{ .state_id = state_id, .agent_id = self.agent, .data = data, .version = self.version, .vector_clock = self.seen, .consistency_level = level, .conflicts = conflicts };
+        const is_written = try arena.create(bool);
+        is_written.* = false;
+        return .{ .state_id = state_id, .agent_id = self.agent, .data = data, .version = self.version, .vector_clock = self.seen, .consistency_level = level, .conflicts = conflicts, .is_written = is_written };
     }
 
     fn content(self: Item, arena: Allocator, agent_id: u64) Error!@FieldType(Delivery, "item") {

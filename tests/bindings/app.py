@@ -65,6 +65,16 @@ async def cut(name: str, silently: bool = False) -> int:
 
 
 @zmesh.function
+async def cross(context: zmesh.Context, key: str) -> None:
+    """Update a key without having seen its value, as a node does that the value has not reached yet."""
+    state = context.network.state
+    # The policy lets the update pass on this worker. The node of the frontend has no policy.
+    state.set_policy(key, zmesh.Resolution.LAST_WRITER)
+    earlier = zmesh.DistributedState(state_id=key, agent_id=0, vector_clock={"elsewhere~1": 1})
+    await state.put(key, b"bob;", seen=earlier)
+
+
+@zmesh.function
 def words(text: str):
     yield from text.split()
 

@@ -98,7 +98,11 @@ impl AgentNetworkManager {
         self.send_message(&AgentMessage::new(from_agent, None, payload)).await
     }
 
-    /// Writes a value, and returns the key's state. To update it, change its `data` and pass it again.
+    /// Writes a value, and returns the key's state.
+    ///
+    /// The first write of a state that was read, or that an update has returned, is an *update*. It fails with the
+    /// node's error `ConcurrentWrites` if the key has changed since, or has updates in `conflicts` that are not merged.
+    /// Other writes overwrite the key. At `Strong`, every outdated state fails with `ValueChanged`.
     pub async fn sync_state(&self, state: &DistributedState) -> Result<DistributedState> {
         self.put_state(state, !state.vector_clock.is_empty()).await
     }
@@ -107,7 +111,7 @@ impl AgentNetworkManager {
     /// `state` was read, or exists although `state` is new.
     pub async fn sync_state_checked(&self, state: &DistributedState) -> Result<DistributedState> {
         if state.consistency_level != ConsistencyLevel::Strong {
-            let message = "a checked write needs ConsistencyLevel::Strong: at other levels, merge the `conflicts`";
+            let message = "a checked write needs ConsistencyLevel::Strong: at other levels, use sync_state";
             return Err(Error::Invalid(message.into()));
         }
         self.put_state(state, true).await
@@ -118,10 +122,16 @@ impl AgentNetworkManager {
         let seen = sends_clock.then_some(&state.vector_clock);
         let mut arguments = json!({"key": state.state_id, "consistency": level.name(), "seen": seen, "details": true});
         arguments["data"] = base64::encode(&state.data).into();
+        let is_update = state.is_update();
+        arguments["update"] = is_update.into();
+        arguments["merged"] = (is_update && state.conflicts.is_empty()).into();
         // A state that was read may name another program's agent.
         let writer = self.connection_of(state.agent_id).unwrap_or_else(|_| self.connection.clone());
         let reply = writer.call(Request::new("zmesh.put", arguments), self.config.timeout).await?;
-        Ok(DistributedState::read(&state.state_id, level, &reply))
+        state.written.set(true);
+        let result = DistributedState::read(&state.state_id, level, &reply);
+        result.written.set(!is_update);
+        Ok(result)
     }
 
     /// Ends the agents, subscriptions and open calls of all clones.
@@ -165,7 +175,7 @@ impl AgentNetworkManager {
         }
     }
 
-    /// Delivers each eventually consistent key with the prefix, and then its changes. It leaves out CRDTs.
+    /// Delivers each key with the prefix, and then its changes. It leaves out CRDTs.
     pub async fn watch_state(&self, prefix: &str) -> Result<Subscription<DistributedState>> {
         let read = |item: &Value| DistributedState::read(&text(&item["key"]), ConsistencyLevel::Eventual, item);
         self.open("zmesh.watch", json!({"prefix": prefix, "raw": true}), read).await

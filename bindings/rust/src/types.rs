@@ -1,6 +1,7 @@
 //! The data types, and their form on the wire (docs/spec/18-zeromq-frontend.md).
 use serde::{Deserialize, Serialize};
 use serde_json::{json, Value};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{collections::BTreeMap, env, fmt, time::Duration};
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -17,7 +18,8 @@ pub enum Error {
     ConnectionLost,
     /// No reply or message came in time. A call may have had its effect.
     Timeout,
-    /// The node replied with an error of the HTTP API, such as `Refused`, `UnknownAgent` or `HandlerFailed`.
+    /// The node replied with an error of the HTTP API, such as `Refused`, `UnknownAgent` or `HandlerFailed`. Shared
+    /// state adds `ConcurrentWrites`, `ValueChanged`, `MinorityPartition` and `JournalError`.
     Node { name: String, message: String },
 }
 
@@ -239,11 +241,14 @@ pub struct DistributedState {
     pub data: Vec<u8>,
     /// A number that grows with each write. A watch reports a deleted key with 0.
     pub version: u64,
-    /// The writes that this value follows. A write keeps later ones as conflicts, unless its clock is empty.
+    /// The writes that this value follows. It is empty for a new state.
     pub vector_clock: BTreeMap<String, u64>,
     pub consistency_level: ConsistencyLevel,
-    /// The values that were written concurrently.
+    /// The values that were written concurrently. To resolve them, merge them into `data`, and clear this list.
     pub conflicts: Vec<Vec<u8>>,
+    /// The crate's record of whether the next write of this state is an update.
+    #[serde(skip)]
+    pub written: WrittenFlag,
 }
 
 impl DistributedState {
@@ -260,7 +265,39 @@ impl DistributedState {
             ..Self::new(state_id, number(&item["agent"]), data(item))
         }
     }
+
+    pub(crate) fn is_update(&self) -> bool {
+        !self.vector_clock.is_empty() && !self.written.get()
+    }
 }
+
+/// Whether a state has been written since it was read, or is the result of an overwrite. Comparisons ignore it.
+#[derive(Debug, Default)]
+pub struct WrittenFlag(AtomicBool);
+
+impl WrittenFlag {
+    fn get(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+
+    pub(crate) fn set(&self, is_written: bool) {
+        self.0.store(is_written, Relaxed);
+    }
+}
+
+impl Clone for WrittenFlag {
+    fn clone(&self) -> Self {
+        Self(self.get().into())
+    }
+}
+
+impl PartialEq for WrittenFlag {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for WrittenFlag {}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {

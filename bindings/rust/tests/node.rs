@@ -136,6 +136,58 @@ fn state_has_versions_and_conflicts_and_can_be_watched() {
 }
 
 #[test]
+fn update_fails_if_the_key_has_changed_and_an_overwrite_does_not() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let agent = network.register_agent(0, &[], &[]).await?;
+        let new = DistributedState::new("rust.roster", agent.agent_id(), "new");
+        let overwritten = network.sync_state(&new).await?;
+        let first = network.get_state("rust.roster", ConsistencyLevel::Eventual).await?.unwrap();
+        let second = network.get_state("rust.roster", ConsistencyLevel::Eventual).await?.unwrap();
+        let updated = network.sync_state(&first).await?;
+        assert_eq!(name_of(network.sync_state(&second).await), "ConcurrentWrites");
+        for overwrite in [&first, &overwritten, &new] {
+            network.sync_state(overwrite).await?;
+        }
+        for outdated in [&second, &updated] {
+            assert_eq!(name_of(network.sync_state(outdated).await), "ConcurrentWrites");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn concurrent_updates_must_be_merged() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        network.sync_state(&DistributedState::new("rust.crossed", 0, "ada;")).await?;
+        network.call("cross", json!({"key": "rust.crossed"}), false).await?;
+        let mut state = network.get_state("rust.crossed", ConsistencyLevel::Eventual).await?.unwrap();
+        assert_eq!(name_of(network.sync_state(&state).await), "ConcurrentWrites");
+        state.data.extend(state.conflicts.drain(..).flatten());
+        let merged = network.sync_state(&state).await?;
+        assert_eq!((&merged.data[..], merged.conflicts.len()), (&b"bob;ada;"[..], 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn strong_key_is_read_and_watched_without_its_level() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let watch = network.watch_state("rust.board/").await?;
+        let mut task = DistributedState::new("rust.board/1", 0, "open");
+        task.consistency_level = ConsistencyLevel::Strong;
+        network.sync_state(&task).await?;
+        assert_eq!(watch.receive(PATIENCE).await?.data, b"open");
+        let read = network.get_state("rust.board/1", ConsistencyLevel::Eventual).await?.unwrap();
+        network.sync_state(&task).await?;
+        assert_eq!(name_of(network.sync_state(&read).await), "ConcurrentWrites");
+        Ok(())
+    });
+}
+
+#[test]
 fn checked_write_fails_if_the_key_was_created_or_changed() {
     let network = join(config("NODE")).unwrap();
     run(async {
