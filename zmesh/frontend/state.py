@@ -24,13 +24,12 @@ import msgspec
 
 import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
-from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition, Refused, UsageError
+from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition, Refused
 from zmesh.frontend.authorization import ClientRights, with_rights_changes
 from zmesh.frontend.errors import UnmergedConflicts, ValueChanged
 from zmesh.frontend.json_input import for_json
 from zmesh.node.state_codec import readable_bytes, readable_value
-from zmesh.state.api.basis import BLIND, REVISION, Basis, WriteKind, joined_clocks
-from zmesh.state.protocol.crdt import VectorClock
+from zmesh.state.api.basis import BLIND, REVISION, Basis, WriteKind, checked_clock, joined_clocks
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -327,8 +326,9 @@ class ClientState:
         given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
         if seen is None:
             return await self._write(given, BLIND, ttl_s)
-        clock = _checked_clock(seen)
-        if consistency is ConsistencyLevel.STRONG or REVISION in clock:
+        # No key has the revision 0, so that stands for an absent one.
+        clock = {} if seen == {REVISION: 0} else checked_clock(seen)
+        if consistency is ConsistencyLevel.STRONG or REVISION in seen:
             with self._conditional(key):
                 return await self._write(given, Basis(WriteKind.UPDATE, clock), ttl_s)
         return await self._write(given, Basis(WriteKind.KEEP_UNSEEN, clock), ttl_s)
@@ -352,7 +352,7 @@ class ClientState:
             return await self.put(key, data, consistency, ttl_s=ttl_s, seen=seen, agent_id=agent_id)
         self._rights.check(WRITE, key)
         self._rights.check(READ, key)
-        clock = _checked_clock(seen)
+        clock = checked_clock(seen)
         given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
         try:
             if not is_merged and len(await self._state.siblings(key)) > 1:
@@ -450,17 +450,6 @@ class ClientState:
         value = await counter.value()
         # The right may have been withdrawn during the read.
         return value if self.may_read(key) else None
-
-
-def _checked_clock(seen: Mapping[str, int]) -> dict[str, int]:
-    """Return a client's vector clock, which is stored and sent with its write. Raises ``UsageError``."""
-    if seen == {REVISION: 0}:
-        # No key has this revision, so it stands for an absent one.
-        return {}
-    try:
-        return msgspec.convert(seen, VectorClock)
-    except msgspec.ValidationError as error:
-        raise UsageError(f"'seen' must be that of a value that was read: {error}") from None
 
 
 def _covers(clock: Mapping[str, int], state: DistributedState) -> bool:

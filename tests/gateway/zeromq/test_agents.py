@@ -376,7 +376,7 @@ async def test_an_update_needs_a_clock_and_the_right_to_read(front):
     assert (await agent.call("put", key="roster", value=1, update=True, seen={"desk~1": 1})).startswith("Refused")
     assert "an update needs 'seen'" in await agent.call("put", key="roster", value=1, update=True)
     assert "no effect without 'update'" in await agent.call("put", key="roster", value=1, merged=True)
-    assert "'seen' must be" in await agent.call("put", key="roster", value=1, seen={"desk~1": 0})
+    assert "must come from a value" in await agent.call("put", key="roster", value=1, seen={"desk~1": 0})
 
 
 def test_the_clock_of_a_key_covers_the_conflicts_from_other_nodes():

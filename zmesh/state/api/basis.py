@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, ValidationError, convert
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.errors import UsageError
 from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import VectorClock
 
 # The only entry that zmesh sets in the vector clock of a STRONG value: the revision of its last write.
 REVISION: Final = "strong"
@@ -123,6 +125,17 @@ def _comes_from_zmesh(state: DistributedState) -> bool:
 def is_replica_id(name: str) -> bool:
     """Whether an entry of a vector clock has the form ``NODE~SUFFIX``, which zmesh uses below STRONG."""
     return "~" in name
+
+
+def checked_clock(clock: Mapping[str, int]) -> dict[str, int]:
+    """Validate a clock that a program has passed, because it is stored and sent with a write. Raises ``UsageError``."""
+    try:
+        return convert(clock, VectorClock)
+    except ValidationError as error:
+        raise UsageError(
+            "vector_clock must come from a value that was read, or map strings to positive integers, not "
+            f"{clock!r:.80} ({error})"
+        ) from None
 
 
 def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:
