@@ -210,6 +210,7 @@ class KeyWatches:
                     yield data
                     change = await anext(changes, None)
                     continue
+                # Unsupervised: this generator awaits or cancels the task.
                 next_change = asyncio.ensure_future(anext(changes, None))
                 try:
                     async with aclosing(self._weak_values_until(next_change, key, timeout_s)) as values:
