@@ -145,12 +145,9 @@ async def test_burst_of_writes_and_messages_shares_its_notices(mesh: DirectedMes
     sender = await writer.agent()
 
     async def write_and_tell(tell) -> None:
-        receipts = []
         for key in keys:
             await writer.network.state.put(key, b"")
-            receipts.append(await tell(sender))
-        if way == "queue group":
-            await asyncio.gather(*(receipt.handled() for receipt in receipts))
+            await tell(sender)
 
     await writer.call(writer.network.state.keys)
     await asyncio.sleep(1)
@@ -160,6 +157,35 @@ async def test_burst_of_writes_and_messages_shares_its_notices(mesh: DirectedMes
     await mesh.until(lambda: not unhandled, 0.1)
     if way == "message":
         assert writer.statistics.messages_sent - records_before < 1.5 * len(keys)
+
+
+@directed
+async def test_receipt_of_a_queued_event_is_not_that_of_its_notices(mesh: DirectedMesh) -> None:
+    writer = await mesh.node("writer")
+    reader = await mesh.node("reader")
+    handled = []
+
+    async def handle_slowly(message: zmesh.AgentMessage) -> None:
+        await asyncio.sleep(1)
+        handled.append(message.payload)
+
+    member = await reader.agent(handler=handle_slowly)
+    await reader.call(member.join_group, "orders", queue="packers")
+    sender = await writer.agent()
+
+    async def publish_orders() -> None:
+        for number in range(20):
+            if number == 19:  # By now, the burst takes the fast path.
+                await writer.network.state.put("route", b"")
+            receipt = await sender.publish("orders", b"")
+        await receipt.handled()
+        assert len(handled) == 20
+
+    await with_old_route(writer)
+    await writer.call(sender.publish, "orders", b"")
+    await asyncio.sleep(2)
+    handled.clear()
+    await writer.call(publish_orders)
 
 
 @directed

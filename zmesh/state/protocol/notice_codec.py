@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Annotated, Final, TypeAlias
 
@@ -18,10 +19,14 @@ NOTICE_MS: Final = 30_000
 ANY_KEY: Final = 0  # The notice stands for all writes of its writer to the shard, up to its counter.
 REFERRAL: Final = 1  # The notice's node knows further notices for the shard, and sends them on request.
 
+# Hashing would add a tenth to the CPU time of a read, so this many hashes are cached.
+CACHED_HASHES: Final = 1024
+
 _Shard: TypeAlias = Annotated[int, Meta(ge=0, le=255)]
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
+@lru_cache(maxsize=CACHED_HASHES)
 def hash_key(key: str) -> int:
     """The hash by which a notice names a key. A collision only makes a read wait for the write of another key."""
     digest = blake2b(key.encode(), digest_size=4).digest()
