@@ -12,7 +12,7 @@ from tests.state.simulated.test_lost_writes import postpone_commits
 from tests.support.directed import DirectedMesh, DirectedNode, directed, ephemeral, holding_back, serve
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import near_size, node_of
-from zmesh import ConsistencyLevel, MessagePriority, MinorityPartition
+from zmesh import AgentMessage, ConsistencyLevel, MessagePriority, MinorityPartition
 from zmesh.state.notices import STORED_BYTES
 from zmesh.state.protocol.causal_context import CausalContext
 from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, shard_of
@@ -165,7 +165,7 @@ async def test_receipt_of_a_queued_event_is_not_that_of_its_notices(mesh: Direct
     reader = await mesh.node("reader")
     handled = []
 
-    async def handle_slowly(message: zmesh.AgentMessage) -> None:
+    async def handle_slowly(message: AgentMessage) -> None:
         await asyncio.sleep(1)
         handled.append(message.payload)
 
