@@ -11,6 +11,7 @@ from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
 from zmesh.node.revival.reviver import MAX_RUNS
 from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
+from zmesh.state.weak.noticed_writes import NoticedWrites
 from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.replicator import Replicator
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -482,6 +483,16 @@ async def test_state_of_a_killed_program_does_not_wait_for_its_resume_window(mes
     assert (await reader.get("plan"), revived(desk)) == (b"done", [])
 
 
+@pytest.fixture
+def without_notices(monkeypatch):
+    """Treat all writes like merged ones, which no running node announces. Notices would make readers wait anyway."""
+
+    async def do_not_wait(*_arguments, **_options):
+        pass
+
+    monkeypatch.setattr(NoticedWrites, "wait", do_not_wait)
+
+
 class SlowEpochTracker(EpochTracker):
     """Delays the opening of the store of desk/2."""
 
@@ -506,38 +517,58 @@ class LateEpochTracker(EpochTracker):
         await super().follow_epochs()
 
 
+class InformedSiblingEpochTracker(LateEpochTracker):
+    """Also keeps desk/3 from guessing, so that it passes its state only to the real replicas."""
+
+    def __init__(self, strong, channel, own, *others):
+        super().__init__(strong, channel, own, *others)
+        self.is_informed = own == "desk/3"
+        self.delay_s = 1.8 if own == "desk/2" else 0
+
+    async def wait_for_lookup(self):
+        await (self.wait_for(1) if self.is_informed else super().wait_for_lookup())
+
+
 async def first_reads_of_two_programs(mesh, monkeypatch, tracker, pause_s):
-    """Both start with an old copy, and only a stopped sibling has the latest value."""
+    """Both start with an old copy, and only a sibling that starts with them has the latest value."""
     desk, lamp = SimulatedMachine(mesh, "desk"), SimulatedMachine(mesh, "lamp")
     *readers, last, peer = [await start(mesh, machine) for machine in (desk, desk, desk, lamp)]
     await last.put("owner", b"desk", QUORUM)
-    await last.put("plan", b"open")
-    for program in readers:
-        await program.get("plan")
+    # A guessed placement misses the replica of only some shards.
+    keys = [f"plan-{number}" for number in range(12)]
+    for key in keys:
+        await last.put(key, b"open")
+        for program in readers:
+            await program.get(key)
     await asyncio.sleep(4)
     for program in *readers, peer:
         await program.stop()
-    await last.put("plan", b"done")
+    for key in keys:
+        await last.put(key, b"done")
     await last.stop()
     await start(mesh, lamp)
 
     async def read(after_s):
         await asyncio.sleep(after_s)
-        return await (await start(mesh, desk)).get("plan")
+        reader = await start(mesh, desk)
+        return set(await asyncio.gather(*map(reader.get, keys)))
 
     monkeypatch.setattr("zmesh.state.weak.store.EpochTracker", tracker)
-    return await asyncio.gather(read(0), read(pause_s))
+    *values, _ = await asyncio.gather(read(0), read(pause_s), start(mesh, desk, last.name))
+    return values
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.02, 0.1])
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_read_is_right_if_the_hand_over_ends_before_the_store_is_open(mesh, monkeypatch, pause_s):
-    assert await first_reads_of_two_programs(mesh, monkeypatch, SlowEpochTracker, pause_s) == [b"done", b"done"]
+    assert await first_reads_of_two_programs(mesh, monkeypatch, SlowEpochTracker, pause_s) == [{b"done"}] * 2
 
 
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_read_is_right_if_a_sibling_knows_the_epoch_first(mesh, monkeypatch):
-    assert await first_reads_of_two_programs(mesh, monkeypatch, LateEpochTracker, 0) == [b"done", b"done"]
+    assert await first_reads_of_two_programs(mesh, monkeypatch, InformedSiblingEpochTracker, 0) == [{b"done"}] * 2
 
 
 class HoldingReplicator(Replicator):
@@ -560,6 +591,7 @@ class HoldingReplicator(Replicator):
             self.receive("desk", payload)
 
 
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_read_waits_for_a_replica_after_its_merge_of_an_old_copy_is_forgotten(mesh, monkeypatch):
     desk = SimulatedMachine(mesh, "desk")
@@ -609,6 +641,7 @@ async def first_values(network):
     return set(await asyncio.gather(*map(first_value, ROOMS)))
 
 
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_retained_value_includes_the_reader_s_own_disk(mesh):
     machines = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
@@ -625,6 +658,7 @@ async def test_first_retained_value_includes_the_reader_s_own_disk(mesh):
 
 
 @pytest.mark.parametrize(("pause_s", "slowness_s"), [(1, 0), (1, 0.005), (0.3, 0.005)])
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_retained_value_includes_the_disk_of_a_sibling_that_starts_too(mesh, pause_s, slowness_s):
     desk, *others = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
@@ -664,6 +698,7 @@ class OnlyDeskEpochTracker(EpochTracker):
 
 
 @pytest.mark.parametrize("delay_s", [0.5, 0.8])
+@pytest.mark.usefixtures("without_notices")
 @directed
 async def test_first_retained_value_is_right_while_its_server_guesses_the_placement(mesh, monkeypatch, delay_s):
     """The reader is the only replica, so it reads at once. The servers have its digests, but not yet its writes."""
