@@ -165,7 +165,7 @@ async def test_who_comes_and_goes_leaves_no_name_of_its_own(home: Path) -> None:
 @pytest.mark.parametrize("is_ablated", [False, True])
 @in_loop
 async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
-    home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
+    home: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
 ) -> None:
     """The epoch names ``a`` alone, and there is no time for another one. Ablation: no other node takes over."""
     monkeypatch.setattr(
@@ -174,15 +174,19 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
     monkeypatch.setattr("zmesh.state.weak.placement_epochs.EpochTracker.hand_over_to_last", lambda *_: asyncio.sleep(0))
     if is_ablated:
         monkeypatch.setattr(shard_map.ShardMap, "choose_fallback_replicas", lambda *_: {})
-    async with Mesh(home) as mesh:
+    # In the same home, ``b`` would merge the file of ``a``.
+    async with Mesh(tmp_path_factory.mktemp("b")) as mesh:
         async with zmesh.AgentNetwork(config(home, "a")) as a:
             await a.state.put("plan", b"", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
-            b = await mesh.node("b")
+            b = await mesh.node("b", join=a.invite())
             await a.registry.wait_for_nodes(2, PATIENCE_S)
             for key in KEYS:
                 await a.state.counter(key).add()
-        values = [await b.state.counter(key).value() for key in KEYS]
-        assert values == ([0] if is_ablated else [1]) * len(KEYS)
+        if is_ablated:
+            with pytest.raises(zmesh.MinorityPartition, match="was written by a, and that write did not arrive"):
+                await b.state.counter(KEYS[0]).value()
+        else:
+            assert [await b.state.counter(key).value() for key in KEYS] == [1] * len(KEYS)
 
 
 @in_loop
