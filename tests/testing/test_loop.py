@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from zmesh.errors import UsageError
-from zmesh.testing import World
+from zmesh.testing import Simulation, World
 from zmesh.testing.loop import VirtualLoop
 from zmesh.testing.simulation import direct
 
@@ -196,6 +196,30 @@ def test_a_generator_that_is_left_runs_its_finally() -> None:
         return done
 
     assert run(main)[0] == ["finally"]
+
+
+def test_a_killed_program_is_cleaned_up_on_its_own_loop_even_inside_a_generator():
+    loops = []
+
+    async def wait():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            loops.append(asyncio.get_running_loop())
+
+    async def items():
+        yield await wait()
+
+    async def main(_place):
+        await anext(items())
+
+    simulation = Simulation(1)
+    host = simulation.start("desk", main)
+    own_loop = host.process.loop
+    simulation.kill("desk")
+    assert loops == []
+    simulation.close()
+    assert loops == [own_loop]
 
 
 ORDER = """

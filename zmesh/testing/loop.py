@@ -20,6 +20,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from heapq import heappop, heappush
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, TypeVarTuple
+from weakref import WeakSet
 
 from zmesh.base.interpreter.internals import enter_task, leave_task, running_loop, set_running_loop
 from zmesh.errors import UsageError
@@ -59,6 +60,7 @@ class VirtualLoop(_Loop):
         self._ready: deque[_Call | _Timer] = deque()
         # A task stays in this ordered set until it is done.
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._generators: WeakSet[Any] = WeakSet()
         # This is a heap of (due time, sequence number, timer).
         self._timers: list[tuple[float, int, _Timer]] = []
         self._exception_handler: Callable[..., object] | None = None
@@ -81,7 +83,7 @@ class VirtualLoop(_Loop):
         if outer_loop is not None and outer_task is not None:
             leave_task(outer_loop, outer_task)
         set_running_loop(self)
-        sys.set_asyncgen_hooks(finalizer=self._finish_generator)
+        sys.set_asyncgen_hooks(firstiter=self._generators.add, finalizer=self._finish_generator)
         self._is_running = True
         try:
             for _ in range(SPIN_LIMIT):
@@ -130,6 +132,11 @@ class VirtualLoop(_Loop):
             except Exception as error:  # noqa: BLE001 - as in asyncio: whatever a callback raises goes to the handler
                 self.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})
         return True
+
+    def awaited_by_generators(self) -> list[Coroutine[Any, Any, Any]]:
+        """The coroutines in which async generators are suspended. Closing a task's coroutine does not reach them."""
+        awaited = (generator.ag_await for generator in self._generators)
+        return [each for each in awaited if isinstance(each, CoroutineType)]
 
     def _finish_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Run the ``finally`` blocks of an async generator that was not read to its end."""
@@ -352,11 +359,13 @@ def close_for_good(coroutine: Any) -> None:
         return
 
 
-def bury(loop: asyncio.AbstractEventLoop, tasks: Iterable[asyncio.Task[Any]]) -> None:
+def bury(loop: VirtualLoop, tasks: Iterable[asyncio.Task[Any]]) -> None:
     """Close the coroutines of these tasks, whose loop is closed."""
     outer_loop = running_loop()
     set_running_loop(loop)
     try:
+        for coroutine in loop.awaited_by_generators():
+            close_for_good(coroutine)
         for task in tasks:
             close_for_good(task.get_coro())
     finally:
