@@ -35,6 +35,10 @@ IS_UPDATE: Final = 0x80
 MAX_WARNINGS: Final = 1024
 # A key may have this many concurrent values. Further writes are refused until an agent has read them.
 MAX_SIBLINGS: Final = 64
+UNMERGED_WARNING: Final = (
+    "%r has concurrent values: reads return only the latest, and updates are refused however often they are repeated. "
+    "Catch ConcurrentWrites and merge with put(..., seen=error.states), or overwrite the key with put() without seen"
+)
 
 Merge = Callable[[Sequence[DistributedState]], bytes]
 
@@ -198,13 +202,9 @@ class Versioned:
             return
 
         latest = self._read_without_policy(key, present)
-        if _may_replace_all(_unseen(present, latest.vector_clock), present, latest.vector_clock, node):
+        if not _has_unmerged_values(latest, present, shard):
             raise ConcurrentWrites(key, (latest,))  # The update will succeed after another read.
-        self._warn_once(
-            key,
-            "%r has concurrent values, and its updates are refused however often they are repeated: catch "
-            "ConcurrentWrites and merge with put(..., seen=error.states), or overwrite the key with put() without seen",
-        )
+        self._warn_once(key, UNMERGED_WARNING)
         raise ConcurrentWrites(key, tuple(self.stored(shard, key)))
 
     def _warn_once(self, key: str, message: str) -> None:
@@ -261,7 +261,10 @@ class Versioned:
         found = [self._state_of(key, item) for item in present]
         policy = self._policy_of(key)
         if policy is None:
-            return self._read_without_policy(key, present)
+            latest = self._read_without_policy(key, present)
+            if _has_unmerged_values(latest, present, shard):
+                self._warn_once(key, UNMERGED_WARNING)
+            return latest
         latest = found[-1]
         if policy is Resolution.LAST_WRITER:
             # The read has decided the conflict, so a write that is based on it must replace the losers too.
@@ -365,6 +368,12 @@ def _limited_to_existing_writes(seen: dict[str, int], shard: Shard) -> dict[str,
     if seen.get(shard.replica_id, 0) > shard.last_counter:
         return seen | {shard.replica_id: shard.last_counter}
     return seen
+
+
+def _has_unmerged_values(latest: DistributedState, present: list[CrdtItem], shard: Shard) -> bool:
+    """Whether even an update that is based on a read of ``latest`` would be refused."""
+    clock = latest.vector_clock
+    return not _may_replace_all(_unseen(present, clock), present, clock, writer_of(shard.replica_id))
 
 
 def _may_replace_all(unread: list[CrdtItem], present: list[CrdtItem], clock: dict[str, int], node: str) -> bool:

@@ -120,6 +120,8 @@ async def test_crossed_updates_fail_the_next_update_and_no_reader(
     mesh: SimulatedMesh, remedy: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = await cross_updates(mesh)
+    await read(a)
+    assert "'roster' has concurrent values" in caplog.text
     for node in (a, b, a):
         assert await anext(node.state.key("roster").watch()) == b"bob"
         assert await refusal_of(node, await read(node)) == [b"ada", b"bob"]
