@@ -71,6 +71,9 @@ class KeyWatches:
     async def _list(self, prefix: str) -> tuple[list[str], dict[str, _Fingerprint]]:
         """Return the result of ``keys``, and the fingerprints of the marked keys."""
         store = self._weak
+        # This comes first, because a watch that times out in the wait below has shown no key either.
+        for use in store.uses:
+            store.provisional.record_listing(use, prefix)
         # Keys are spread over all shards, so each of them must be readable here.
         await asyncio.gather(*map(store.readable, store.uses))
         # ``shows`` leaves out zmesh's own keys, as well as those that the policy hides.

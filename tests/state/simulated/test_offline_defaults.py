@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count, islice
 
 import pytest
 
 from tests.support.directed import DirectedMesh, DirectedNode, directed
-from zmesh import AgentNetwork, ConcurrentWrites, DistributedState
+from zmesh import AgentNetwork, ConcurrentWrites, DistributedState, RequestTimeout
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.weak.provisional import MAX_ABSENT_READS
 
@@ -86,6 +86,30 @@ async def test_default_loses_however_often_its_program_restarts_and_saves_it(
     await laptop.call(write_limits, laptop.network, 700)
     await asyncio.sleep(1)
     assert await limits_on(mesh.nodes[0]) == {700}
+
+
+async def first_watched_key(state):
+    with suppress(RequestTimeout):
+        return await anext(state.watch("k", timeout_s=1.0))
+
+
+@pytest.mark.parametrize(
+    ("look", "expected"),
+    [
+        (lambda state: state.keys(), REAL),
+        (lambda state: state.keys("ke"), REAL),
+        (lambda state: state.contents("key"), REAL),
+        (first_watched_key, REAL),
+        (lambda state: state.keys("other"), DEFAULT),
+    ],
+    ids=["all keys", "prefix", "contents", "watch", "other prefix"],
+)
+@directed
+async def test_default_loses_if_a_listing_has_shown_its_key_as_absent(mesh, look, expected):
+    async with offline_laptop(mesh) as laptop:
+        assert not await laptop.call(look, laptop.network.state)
+        await laptop.call(write_limits, laptop.network, DEFAULT)
+    assert (await laptop.call(read_limits, laptop.network))["key"] == expected
 
 
 @directed

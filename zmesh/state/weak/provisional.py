@@ -14,7 +14,7 @@ from zmesh.state.weak.usage import ShardUse
 
 # Provisional writes have timestamps below this. Those of other writes are higher from 00:03 on 1 January 1970.
 PROVISIONAL_BELOW: Final = 2**33
-# A node remembers this many absent values for each shard. With more, it assumes that all absent values were read.
+# A node remembers this many absent values or prefixes per shard. With more, all absent values count as read.
 MAX_ABSENT_READS: Final = 1024
 
 
@@ -54,6 +54,11 @@ class ProvisionalWrites:
         if not self._is_fetched(use) and len(use.absent_reads) < MAX_ABSENT_READS:
             use.absent_reads.add(value)
 
+    def record_listing(self, use: ShardUse, prefix: str) -> None:
+        """Record that the keys with a prefix were listed, which has shown all others with that prefix as absent."""
+        if not self._is_fetched(use) and len(use.listed_prefixes) < MAX_ABSENT_READS:
+            use.listed_prefixes.add(prefix)
+
     def stamp(self, use: ShardUse, value: Need, present: Collection[CrdtItem]) -> int | None:
         """The timestamp for a write of a value that has the items ``present``, or None if it is not provisional."""
         if self._is_fetched(use):
@@ -63,9 +68,7 @@ class ProvisionalWrites:
                 return max(item.stamp for item in present)
             return None
 
-        key, _part = value
-        absent = use.absent_reads
-        if value in absent or (key, None) in absent or len(absent) >= MAX_ABSENT_READS:
+        if _was_read_as_absent(use, value):
             # The earlier of two defaults wins, because the later one would not have been written without the outage.
             return max(PROVISIONAL_BELOW - 1 - self._wall_ms() // 1000, 1)
         return None
@@ -81,3 +84,10 @@ class ProvisionalWrites:
                 self._is_only_machine = self._ask_is_only_machine()
             use.is_fetched = self._is_only_machine
         return use.is_fetched
+
+
+def _was_read_as_absent(use: ShardUse, value: Need) -> bool:
+    if MAX_ABSENT_READS in (len(use.absent_reads), len(use.listed_prefixes)):
+        return True
+    key, _part = value
+    return value in use.absent_reads or (key, None) in use.absent_reads or key.startswith(tuple(use.listed_prefixes))
