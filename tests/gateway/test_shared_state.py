@@ -152,6 +152,23 @@ async def test_a_write_that_is_cut_off_fails_a_read_but_no_overwrite(desk):
         assert (await state.read_after("route", zmesh.ConsistencyLevel.EVENTUAL, written)).value.data == b"newer"
 
 
+@partial(at_desk, nodes=["writer"], elsewhere=write_and_die)
+async def test_a_key_that_is_cut_off_hides_no_other_from_a_list_or_a_watch(desk):
+    async with frontends_of(desk) as user:
+        await desk.network.state.put("speed", b"slow")
+        assert await anext(desk.network.state.watch("route")) == "route"
+        writer = desk.host.world.host("writer")
+        writer.disk.conditions.sync_s = 1.0  # A write is replicated only after its commit.
+        await anext(await desk.network.register_agent(8))
+        writer.kill()
+        listed = json.loads((await user.http("GET", "state"))[1])
+        assert [(each["key"], each["kind"]) for each in listed] == [("route", "unavailable"), ("speed", "versioned")]
+        watch = user.stream("watch")
+        assert await watch.status() == 200
+        assert (await watch.event())[1]["key"] == "speed"
+        watch.task.cancel()
+
+
 async def write_in_the_partition(desk):
     await asyncio.sleep(10)
     await desk.network.state.put("mode", b"earlier")

@@ -553,7 +553,7 @@ class DistributedState(msgspec.Struct, kw_only=True):
     agent_id: int
     """The agent that wrote the value, or 0 for none."""
     version: int = 0
-    """A number that zmesh increases with each write."""
+    """A number that zmesh increases with each write. It restarts when a key's first STRONG write changes its store."""
     # ``NODE~SUFFIX`` is the id of a replica: its node's name, and the id of its state file or its incarnation.
     vector_clock: dict[str, int] = msgspec.field(default_factory=dict)
     """The earlier writes that this value follows. zmesh sets the entries ``NODE~SUFFIX``, and keeps any others."""

@@ -38,6 +38,8 @@ STRONG: Final = "strong"
 # The kind of an ordinary value in the weak store. All its other kinds are CRDTs.
 VERSIONED: Final = "versioned"
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
+# A list has this kind, with the reason as its value, for a key that cannot be read now.
+UNAVAILABLE: Final = "unavailable"
 
 
 class WriteResult(msgspec.Struct, frozen=True):
@@ -188,7 +190,11 @@ class ClientState:
             keys = filter(self.may_read, await self._state.keys(prefix))
             found = []
             for key in keys:
-                contents = await self._contents(key)
+                try:
+                    contents = await self._contents(key)
+                except MinorityPartition as error:
+                    # One key whose value is cut off must not hide the others.
+                    contents = {UNAVAILABLE: str(error)}
                 found.extend((key, kind, value) for kind, value in contents.items())
         return [(key, kind, value) for key, kind, value in found if self._may_list(key)]
 
@@ -242,11 +248,14 @@ class ClientState:
             stop()
 
     async def _contents_if_allowed(self, key: str) -> dict[str, Any] | None:
-        """Return a key's contents, or None if the caller lacks the right to them before or after the read."""
+        """Return a key's contents, or None if the caller lacks the right to them before or after the read.
+
+        The result is also None while the key's value is cut off. A watch then reports the key when its value is back.
+        """
         try:
             contents = await self._contents(key) if self.may_read(key) else None
-        except Refused:
-            # The node has lost its own right in the meantime.
+        except (Refused, MinorityPartition):
+            # The node may have lost its own right in the meantime.
             return None
         return contents if self._may_list(key) else None
 
@@ -268,7 +277,8 @@ class ClientState:
             return
         async with aclosing(self.watch(prefix, until_ready)) as changes:
             async for key, contents in changes:
-                with suppress(Refused, ConcurrentWrites):  # An unreadable key must not hide the others.
+                # An unreadable key must not hide the others.
+                with suppress(Refused, ConcurrentWrites, MinorityPartition):
                     found = await self._read(key, EVENTUAL, contents, with_conflicts=with_conflicts)
                     if self.may_read(key):
                         yield found
