@@ -57,7 +57,7 @@ from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.value_references import SnapshotPacker
 from zmesh.state.weak.disk import commit_redo_log
-from zmesh.state.weak.tables import RESTORED, SHARDS_FILE, restart_counters
+from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
 _SCHEMAS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
 GROUP_ID_BYTES: Final = 16
@@ -320,8 +320,6 @@ def _prepare_restored_file(connection: sqlite3.Connection, schema: Schema) -> No
 def mark_restored(connection: sqlite3.Connection, schema: Schema) -> None:
     """Give a file a new id, and mark all its parts as damaged, in the caller's transaction."""
     renew_id(connection)
-    if schema is SHARDS_FILE:
-        restart_counters(connection)
     mark_damaged(connection, range(schema.parts), RESTORED)
 
 

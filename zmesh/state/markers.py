@@ -79,7 +79,8 @@ class Markers:
 
         Other writes get their notice at once. But a marker that is cut off with its writer must not block its key.
         """
-        self._notices.wrote(self._store.use_of(key).number, key, marker.dot, marker.stamp)
+        use = self._store.use_of(key)
+        self._notices.wrote(use.number, self._store.shard(use).context, key, marker.dot, marker.stamp)
 
     def remove(self, key: str, items: Iterable[CrdtItem]) -> None:
         """Remove items of a key, but no concurrent ones. Raises ``JournalError``."""

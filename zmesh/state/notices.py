@@ -17,7 +17,7 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Service, state_route
-from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.notice_codec import (
     AnnounceWrites,
     FollowReferral,
@@ -29,7 +29,7 @@ from zmesh.state.protocol.notice_codec import (
     decode_stored_notices,
     encode_notices,
 )
-from zmesh.state.protocol.notice_table import MAX_PASSED_KEYS, KnownNotice, NoticeTable, without_keys
+from zmesh.state.protocol.notice_table import MAX_PASSED_KEYS, KnownNotice, NoticeTable, OwnWrite, without_keys
 
 # The answer to a referral has this many writers in each record, so that a record stays small in a mesh of any size.
 ANSWER_WRITERS: Final = 64
@@ -72,14 +72,14 @@ class Notices:
 
     # -- this node's writes --------------------------------------------------------------------------------------------
 
-    def wrote(self, shard: int, key: str, dot: Dot, stamp: int) -> None:
-        """Announce a write of this node ahead of its next messages."""
-        self.table.wrote(self._clock(), shard, key, dot, stamp)
+    def wrote(self, shard: int, context: CausalContext, key: str, dot: Dot, stamp: int) -> None:
+        """Announce a write of this node ahead of its next messages. ``context`` is that of this node's copy."""
+        self.table.wrote(key, OwnWrite(shard, context.start_of_run(dot), dot, stamp, self._clock()))
         self._preambles.report_news(may_trail=True)
 
-    def wrote_earlier(self, shard: int, last: Dot, stamp: int) -> None:
+    def wrote_earlier(self, shard: int, context: CausalContext, last: Dot, stamp: int) -> None:
         """Announce the writes of an earlier process of this node to a shard, up to the dot ``last``."""
-        self.table.wrote_earlier(shard, last, stamp)
+        self.table.wrote_earlier(OwnWrite(shard, context.start_of_run(last), last, stamp))
         self._preambles.report_news(may_trail=True)
 
     # -- on links ------------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from zmesh.state.protocol.notice_table import (
     NOTICE_S,
     URGENT_S,
     NoticeTable,
+    OwnWrite,
 )
 
 SHARDS = 2
@@ -63,7 +64,8 @@ def test_receiver_awaits_every_write_that_its_sender_knew_of(seed: int, key_coun
             number = chance.randrange(key_count * SHARDS)
             shard = number % SHARDS
             counters[sender, shard] += 1
-            tables[sender].wrote(now, shard, f"key{number}", Dot(f"{sender}~1", counters[sender, shard]), 0)
+            dot = Dot(f"{sender}~1", counters[sender, shard])
+            tables[sender].wrote(f"key{number}", OwnWrite(shard, 1, dot, 0, now))
             references[sender][sender, shard, f"key{number}"] = counters[sender, shard]
         elif action == "send":
             news = tables[sender].news_for(now, receiver, sent_versions.get(link, 0))
@@ -121,7 +123,7 @@ def test_only_own_notices_are_sent_after_they_have_ended() -> None:
     table.receive(0.0, "other", told_by("other"))
     write_count = 2 * MAX_WAITING_WRITES
     for counter in range(1, write_count + 1):
-        table.wrote(0.0, 3, f"key{counter}", Dot("own~1", counter), 7)
+        table.wrote(f"key{counter}", OwnWrite(3, 1, Dot("own~1", counter), 7, 0.0))
     assert [len(writer.notices) for writer in table.news_for(1.0, "peer", 0)] == [MAX_KEYS + 1, 1]
     summary = WriterNotices("own", "own~1", 7, [Notice(3, ANY_KEY, write_count, 2000)])
     assert table.news_for(10 * KEEP_S, "peer", 0) == [summary]

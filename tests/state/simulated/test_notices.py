@@ -14,10 +14,9 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import near_size, node_of
 from zmesh import AgentMessage, ConsistencyLevel, MessagePriority, MinorityPartition
 from zmesh.state.notices import STORED_BYTES
-from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, shard_of
 from zmesh.state.protocol.notice_table import MAX_KEYS, MAX_WRITERS, NOTICE_S
-from zmesh.state.weak.noticed_writes import complete_up_to
 from zmesh.testing import Rule
 from zmesh.testing.environment.data_plane import DataFrame
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -568,12 +567,27 @@ async def test_stored_notices_count_whatever_the_clocks_say(mesh: DirectedMesh, 
     assert await get(reader) == "new"
 
 
-def test_counters_that_a_writer_has_skipped_after_a_rollback_are_not_awaited() -> None:
-    resumed = 6 + DOTS_SKIPPED_AFTER_ROLLBACK
-    context = CausalContext({"writer~1": 5}, {"writer~1": [(resumed, resumed + 1), (resumed + 3, resumed + 3)]})
-    assert complete_up_to(context, "writer~1") == resumed + 1
-    context.cloud["writer~1"] = [(7, 7), (resumed, resumed)]
-    assert complete_up_to(context, "writer~1") == 5
+@pytest.mark.parametrize("skipped", [1, 57, DOTS_SKIPPED_AFTER_ROLLBACK])
+@pytest.mark.parametrize("earlier_writes", [0, 3])
+@directed
+async def test_counters_that_a_writer_has_skipped_are_not_awaited(mesh, earlier_writes, skipped):
+    """A disk skips counters after a rollback. One that 0.11 has restored began its new id with the old counters."""
+    reader = await mesh.node("reader")
+    writer = await mesh.node("writer")
+    await reader.agent(READER, handler=lambda _: b"")
+    weak = node_of(writer.network).state_host.weak
+    for _ in range(earlier_writes):
+        await writer.call(writer.network.state.counter("visits").add)
+    for node in (writer, reader):
+        await node.call(node.network.state.counter("visits").value)
+    await asyncio.sleep(2)
+    shard = weak.use_of("visits").shard
+    shard.continue_as(Dot(shard.replica_id, shard.last_counter + skipped))
+    for total in range(earlier_writes + 1, earlier_writes + 4):
+        await slow_down(writer)
+        await writer.call(writer.network.state.counter("visits").add)
+        await ask(writer)
+        assert await reader.call(reader.network.state.counter("visits").value) == total
 
 
 # -- many writers ------------------------------------------------------------------------------------------------------

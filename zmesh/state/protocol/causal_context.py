@@ -58,6 +58,22 @@ class CausalContext:
         spans = self.cloud.get(replica_id)
         return spans is not None and _has_span(spans, counter, counter)
 
+    def covers_run(self, first: int, last: Dot) -> bool:
+        """Whether all writes of a replica from the counter ``first`` to the dot ``last`` have been seen."""
+        if last.counter <= self.vector.get(last.replica_id, 0):
+            return True
+        return _has_span(self.cloud.get(last.replica_id, ()), first, last.counter)
+
+    def start_of_run(self, dot: Dot) -> int:
+        """Return the lowest counter from which all writes of a replica before ``dot`` have been seen."""
+        previous = dot.counter - 1
+        if previous <= self.vector.get(dot.replica_id, 0):
+            return 1
+        for first, last in reversed(self.cloud.get(dot.replica_id, ())):
+            if first <= previous <= last:
+                return first
+        return dot.counter
+
     def ends_with(self, dot: Dot) -> bool:
         """Return whether ``dot`` is the latest write seen from its replica, and no earlier write is missing."""
         return self.vector.get(dot.replica_id) == dot.counter and dot.replica_id not in self.cloud

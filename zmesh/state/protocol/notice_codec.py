@@ -33,7 +33,7 @@ def hash_key(key: str) -> int:
     return max(int.from_bytes(digest, "big"), REFERRAL + 1)
 
 
-class Notice(Struct, array_like=True, frozen=True, gc=False):
+class Notice(Struct, array_like=True, frozen=True, omit_defaults=True, gc=False):
     """A writer's latest write to a key."""
 
     shard: _Shard
@@ -41,6 +41,8 @@ class Notice(Struct, array_like=True, frozen=True, gc=False):
     counter: WriteCounter
     # The time for which the notice still counts. It is relative, so that clocks need not agree.
     life_ms: Annotated[int, Meta(ge=0, le=NOTICE_MS)]
+    # A reader needs the writer's dots from this counter on. A writer whose disk was restored has skipped earlier ones.
+    first: WriteCounter = 1
 
 
 class WriterNotices(Struct, array_like=True, gc=False):

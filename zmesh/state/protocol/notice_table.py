@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.causal_context import Dot, Span
 from zmesh.state.protocol.notice_codec import ANY_KEY, NOTICE_MS, REFERRAL, Notice, WriterNotices, hash_key
 
 NOTICE_S: Final = NOTICE_MS / 1000
@@ -56,6 +56,7 @@ class KnownNotice(Struct, eq=False, gc=False):
     replica_id: str
     shard: int
     key_hash: int
+    first: int
     counter: int
     ends_at: float
     added_at: float
@@ -64,11 +65,14 @@ class KnownNotice(Struct, eq=False, gc=False):
     missed_since: float = inf  # A read or write first waited for the notice's write at this time.
 
 
-class _OwnWrite(Struct, gc=False):
+class OwnWrite(Struct, gc=False):
+    """A write of this node. ``first`` is that of its ``Notice``."""
+
     shard: int
+    first: int
     dot: Dot
     stamp: int
-    written_at: float
+    written_at: float = -inf
 
 
 class NoticeTable:
@@ -92,7 +96,7 @@ class NoticeTable:
         # The notices whose writes have not been found on this node yet, by shard, key hash and replica id.
         self.unchecked: dict[int, dict[int, dict[str, KnownNotice]]] = {}
         # Most writes are followed by no message, so they become notices only when one is needed.
-        self._waiting_writes: dict[str, _OwnWrite] = {}
+        self._waiting_writes: dict[str, OwnWrite] = {}
 
     @property
     def version(self) -> int:
@@ -107,20 +111,20 @@ class NoticeTable:
 
     # -- adding notices ------------------------------------------------------------------------------------------------
 
-    def wrote(self, now: float, shard: int, key: str, dot: Dot, stamp: int) -> None:
+    def wrote(self, key: str, write: OwnWrite) -> None:
         """Record a write of this node."""
         writes = self._waiting_writes
         earlier = writes.pop(key, None)
-        if earlier is not None and earlier.dot.replica_id != dot.replica_id:
+        if earlier is not None and earlier.dot.replica_id != write.dot.replica_id:
             # The node has taken a new replica id, and the new write may have left the earlier one's value in place.
             self._add_own(earlier, hash_key(key))
-        writes[key] = _OwnWrite(shard, dot, stamp, now)
+        writes[key] = write
         if len(writes) >= MAX_WAITING_WRITES:
             self._add_waiting_writes()
 
-    def wrote_earlier(self, shard: int, last: Dot, stamp: int) -> None:
-        """Record that an earlier process of this node has written to a shard, up to the dot ``last``."""
-        self._add_own(_OwnWrite(shard, last, stamp, -inf), ANY_KEY)
+    def wrote_earlier(self, last: OwnWrite) -> None:
+        """Record that an earlier process of this node has written to a shard, up to the write ``last``."""
+        self._add_own(last, ANY_KEY)
 
     def _add_waiting_writes(self) -> None:
         writes = self._waiting_writes
@@ -135,11 +139,11 @@ class NoticeTable:
             elif newer_count == MAX_KEYS:
                 self._add_own(write, ANY_KEY)
 
-    def _add_own(self, write: _OwnWrite, key_hash: int) -> None:
+    def _add_own(self, write: OwnWrite, key_hash: int) -> None:
         writer = self._writer(self._own, write.dot.replica_id, write.stamp)
         writer.is_own = True
         ends_at = write.written_at + NOTICE_S
-        self._add(write.written_at, writer, write.shard, key_hash, write.dot.counter, ends_at, self._own)
+        self._add(write.written_at, writer, write.shard, key_hash, (write.first, write.dot.counter), ends_at, self._own)
 
     def receive(self, now: float, source: str, writers: Iterable[WriterNotices], age_s: float = 0.0) -> bool:
         """Add the notices of the peer ``source``, or of a record that is ``age_s`` old. Returns whether any is news."""
@@ -152,7 +156,7 @@ class NoticeTable:
                 writer.heard_at = now
             for notice in told.notices:
                 ends_at = now + notice.life_ms / 1000 - age_s
-                self._add(now, writer, notice.shard, notice.key_hash, notice.counter, ends_at, source)
+                self._add(now, writer, notice.shard, notice.key_hash, (notice.first, notice.counter), ends_at, source)
         if now >= self._sweep_at or self._size > MAX_NOTICES:
             self._sweep(now)
         return self._version != version_before
@@ -167,11 +171,13 @@ class NoticeTable:
         return writer
 
     def _add(
-        self, now: float, writer: Writer, shard: int, key_hash: int, counter: int, ends_at: float, source: str
+        self, now: float, writer: Writer, shard: int, key_hash: int, run: Span, ends_at: float, source: str
     ) -> None:
+        first, counter = run
         known = writer.notices.get((shard, key_hash))
         if known is not None:
             if key_hash == ANY_KEY:
+                first = max(first, known.first)
                 counter = max(counter, known.counter)
             if not _supersedes(now, counter, ends_at, known):
                 return
@@ -183,17 +189,17 @@ class NoticeTable:
             if len(counters) >= MAX_KEYS:
                 oldest = writer.notices[shard, min(counters, key=counters.__getitem__)]
                 if counter < oldest.counter:
-                    self._add(now, writer, shard, ANY_KEY, counter, ends_at, source)
+                    self._add(now, writer, shard, ANY_KEY, run, ends_at, source)
                     return
                 self._remove(writer, oldest)
                 # The source of the oldest notice may lack those that were folded before it.
                 fold_source = self._own if source == self._own else ""
-                self._add(now, writer, shard, ANY_KEY, oldest.counter, oldest.ends_at, fold_source)
+                self._add(now, writer, shard, ANY_KEY, (oldest.first, oldest.counter), oldest.ends_at, fold_source)
             counters[key_hash] = counter
 
         self._version += 1
         self._size += 1
-        notice = KnownNotice(writer.replica_id, shard, key_hash, counter, ends_at, now, self._version, source)
+        notice = KnownNotice(writer.replica_id, shard, key_hash, first, counter, ends_at, now, self._version, source)
         writer.notices[shard, key_hash] = notice
         writer.version = self._version
         writer.ends_at = max(writer.ends_at, ends_at)
@@ -314,11 +320,11 @@ def _describe(now: float, writer: Writer, known: Iterable[KnownNotice], max_keys
     for notice in sorted(known, key=attrgetter("ends_at"), reverse=True):
         life_s = notice.ends_at - now
         if life_s <= 0:
-            to_fold.append(Notice(notice.shard, ANY_KEY, notice.counter, _ms(URGENT_S)))
+            to_fold.append(Notice(notice.shard, ANY_KEY, notice.counter, _ms(URGENT_S), notice.first))
         elif len(kept) < max_keys and notice.key_hash > REFERRAL:
-            kept.append(Notice(notice.shard, notice.key_hash, notice.counter, _ms(life_s)))
+            kept.append(Notice(notice.shard, notice.key_hash, notice.counter, _ms(life_s), notice.first))
         else:
-            to_fold.append(Notice(notice.shard, notice.key_hash, notice.counter, _ms(life_s)))
+            to_fold.append(Notice(notice.shard, notice.key_hash, notice.counter, _ms(life_s), notice.first))
     if to_fold:
         kept += _folded(to_fold)
     return WriterNotices(writer.node, writer.replica_id, writer.stamp, kept)
@@ -331,7 +337,8 @@ def _folded(notices: Iterable[Notice]) -> list[Notice]:
         key_hash = REFERRAL if notice.key_hash == REFERRAL else ANY_KEY
         fold = folds.get((notice.shard, key_hash), notice)
         counter = max(fold.counter, notice.counter)
-        folds[notice.shard, key_hash] = Notice(notice.shard, key_hash, counter, max(fold.life_ms, notice.life_ms))
+        life_ms = max(fold.life_ms, notice.life_ms)
+        folds[notice.shard, key_hash] = Notice(notice.shard, key_hash, counter, life_ms, max(fold.first, notice.first))
     return list(folds.values())
 
 

@@ -13,8 +13,8 @@ from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import MinorityPartition
 from zmesh.state.notices import Notices
 from zmesh.state.protocol import crdt_values
-from zmesh.state.protocol.causal_context import CausalContext, Dot
-from zmesh.state.protocol.crdt import DOTS_SKIPPED_AFTER_ROLLBACK, Shard
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.notice_codec import ANY_KEY, REFERRAL, hash_key
 from zmesh.state.protocol.notice_table import NOTICE_S, KnownNotice
@@ -171,11 +171,11 @@ class NoticedWrites:
         return missing
 
     def _has_write(self, use: ShardUse, shard: Shard, key: str, notice: KnownNotice) -> bool:
-        if complete_up_to(shard.context, notice.replica_id) >= notice.counter:
+        dot = Dot(notice.replica_id, notice.counter)
+        if shard.context.covers_run(notice.first, dot):
             return True
         if not key or notice.key_hash == ANY_KEY:
             return False
-        dot = Dot(notice.replica_id, notice.counter)
         if crdt_values.was_overwritten(shard.items(key), dot):
             return True
         # The copy lacks earlier writes of this writer, which may be to other parts of the key. That is harmless if its
@@ -185,17 +185,6 @@ class NoticedWrites:
         return is_gap_filtered and shard.context.covers(dot) and use.is_following((key, None))
 
 
-def complete_up_to(context: CausalContext, replica_id: str) -> int:
-    """The counter up to which a copy has all writes of a replica. Counters skipped after a rollback are no gap."""
-    complete = context.vector.get(replica_id, 0)
-    for first, last in context.cloud.get(replica_id, ()):
-        # The writer has skipped from the highest counter that it heard of, so the gap can be somewhat shorter.
-        if first - complete < DOTS_SKIPPED_AFTER_ROLLBACK // 2:
-            break
-        complete = last
-    return complete
-
-
 def announce_stored_writes(notices: Notices, own: str, disk: ShardsDisk, stamp: int) -> None:
     """Announce the writes of this node's earlier processes, which may have ended before they could replicate them."""
     for number, shard in disk.shards.items():
@@ -203,11 +192,11 @@ def announce_stored_writes(notices: Notices, own: str, disk: ShardsDisk, stamp: 
         own_ids = [replica_id for replica_id in {*context.vector, *context.cloud} if writer_of(replica_id) == own]
         own_ids.sort(key=lambda replica_id: (is_id_of_disk(replica_id), replica_id), reverse=True)
         for replica_id in own_ids[:MAX_EARLIER_IDS]:
-            notices.wrote_earlier(number, Dot(replica_id, context.last_of(replica_id)), stamp)
+            notices.wrote_earlier(number, context, Dot(replica_id, context.last_of(replica_id)), stamp)
     # Only the redo log tells which keys were written last.
     for write in disk.replayed:
         if not write.key.startswith(RESERVED_KEYS):
-            notices.wrote(write.shard, write.key, write.dot, stamp)
+            notices.wrote(write.shard, disk.shards[write.shard].context, write.key, write.dot, stamp)
     disk.replayed.clear()
 
 

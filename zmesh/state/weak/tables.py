@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -23,8 +22,7 @@ from zmesh.base.sqlite.files import (
     unmark,
 )
 from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Journal
-from zmesh.errors import JournalError, ProtocolViolation, check
-from zmesh.state.protocol.anti_entropy_codec import decode_context, encode_context
+from zmesh.errors import JournalError, check
 
 SHARDS: Final = 64
 # After a restore, every shard is ``incomplete`` for this reason.
@@ -237,22 +235,6 @@ def _find_damaged_shards(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int
     return shards, count
 
 
-def restart_counters(connection: sqlite3.Connection) -> None:
-    """Number the writes from 1 again, because the file has a new id.
-
-    Readers would otherwise wait for earlier writes under that id, which do not exist.
-    """
-    rows = connection.execute(f"{_ALL} WHERE length(place) = 1").fetchall()
-    restarted = []
-    for row_key, blob, checksum in rows:
-        # The next opening of the file reports a damaged row.
-        with suppress(ProtocolViolation):
-            if _is_intact(row_key, blob, checksum):
-                context, _last_counter = decode_context(blob)
-                restarted.append(_pack_row(row_key, encode_context(context, 0)))
-    _PUT.run(connection, restarted)
-
-
 def _drop_damaged_shards(connection: sqlite3.Connection) -> list[JournalLoss]:
     """Drop all shards that have a damaged row.
 
@@ -272,7 +254,6 @@ def _drop_damaged_shards(connection: sqlite3.Connection) -> list[JournalLoss]:
     _PUT.run(connection, kept)
     mark_damaged(connection, shards, "it was corrupt, and was dropped")
     renew_id(connection)
-    restart_counters(connection)
     names = ", ".join(map(str, shards))
     return [JournalLoss("corrupt_shard", f"checksum mismatches (rows: {count}); dropped shards: {names}", len(shards))]
 
