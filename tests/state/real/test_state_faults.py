@@ -201,22 +201,22 @@ async def test_a_minority_raises_and_works_again_with_the_others(home: Path) -> 
         async with child("serve", home, "b", a) as b, child("serve", home, "c", a) as c:
             await a.registry.wait_for_nodes(VOTERS, PATIENCE_S)
             for level in levels:
-                await a.state.put("plan", b"1", consistency=level, timeout_s=PATIENCE_S)
+                await a.state.put(level.name, b"1", consistency=level, timeout_s=PATIENCE_S)
             await three_vote(a)
             for one in (b, c):
                 one.send_signal(signal.SIGSTOP)
             for level in levels:
                 began = time.monotonic()
                 with pytest.raises(zmesh.MinorityPartition):
-                    await a.state.put("plan", b"2", consistency=level, timeout_s=2.0)
+                    await a.state.put(level.name, b"2", consistency=level, timeout_s=2.0)
                 assert time.monotonic() - began < PATIENCE_S
             for level in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL):
-                await a.state.put("plan", b"3", consistency=level)
+                await a.state.put("QUORUM", b"3", consistency=level)
             for one in (b, c):
                 one.send_signal(signal.SIGCONT)
             for level in levels:
-                await put_until_it_is_there(a, "plan", b"4", level)
-                found = await a.state.get("plan", consistency=level, timeout_s=PATIENCE_S)
+                await put_until_it_is_there(a, level.name, b"4", level)
+                found = await a.state.get(level.name, consistency=level, timeout_s=PATIENCE_S)
                 assert found is not None
                 assert found.data == b"4"
 
