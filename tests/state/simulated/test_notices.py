@@ -441,6 +441,25 @@ async def test_lost_writer_affects_only_its_own_keys_and_only_for_30_s(mesh: Dir
     assert await get(reader) == "old"
 
 
+@pytest.mark.parametrize(("keeps_disk", "expected"), [(True, "new"), (False, "old")])
+@directed
+async def test_read_succeeds_as_soon_as_the_writer_is_back_with_or_without_its_write(mesh, keeps_disk, expected):
+    writer, reader = await told_of_new_route(mesh)
+    writer.host.kill()
+    if not keeps_disk:
+        writer.host.restore_disk({})
+    await writer.start()
+    assert await get(reader) == expected
+
+
+@directed
+async def test_write_that_waits_for_a_slow_disk_is_not_taken_for_lost(mesh):
+    writer, reader = await told_of_new_route(mesh)
+    writer.host.disk.conditions.sync_s = 8.0
+    with pytest.raises(MinorityPartition):
+        await get(reader)
+
+
 @directed_for_minutes
 async def test_watch_outlasts_a_lost_write(mesh: DirectedMesh) -> None:
     writer, reader = await told_of_new_route(mesh)

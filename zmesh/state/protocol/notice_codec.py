@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias, TypeVar
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.causal_context import MAX_REPLICA_ID_CHARS, ReplicaId, WriteCounter
+from zmesh.state.protocol.causal_context import MAX_REPLICA_ID_CHARS, Dot, ReplicaId, WriteCounter
 
 # A notice counts for this long after its write, which has then either been replicated, or is cut off with its writer.
 NOTICE_MS: Final = 30_000
@@ -22,6 +22,7 @@ REFERRAL: Final = 1  # The notice's node knows further notices for the shard, an
 # Hashing would add a tenth to the CPU time of a read, so this many hashes are cached.
 CACHED_HASHES: Final = 1024
 
+T = TypeVar("T")
 _Shard: TypeAlias = Annotated[int, Meta(ge=0, le=255)]
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
@@ -78,6 +79,20 @@ class ReferralAnswered(Struct, array_like=True, frozen=True, tag=2, gc=False):
 NoticeMessage: TypeAlias = AnnounceWrites | FollowReferral | ReferralAnswered
 
 
+class AskForWrite(Struct, array_like=True, frozen=True, tag=0, gc=False):
+    """Asks a writer about a write that is late. It answers only if the write is lost."""
+
+    shard: _Shard
+    dot: Dot
+
+
+class WriteIsLost(Struct, array_like=True, frozen=True, tag=1, gc=False):
+    """The writer no longer has this write."""
+
+    shard: _Shard
+    dot: Dot
+
+
 class StoredNotices(Struct, array_like=True, gc=False):
     """The notices in the record of a lock or a job."""
 
@@ -87,20 +102,27 @@ class StoredNotices(Struct, array_like=True, gc=False):
 
 encode_notices: Final = msgpack.Encoder().encode
 _message_decoder: Final[msgpack.Decoder[NoticeMessage]] = msgpack.Decoder(NoticeMessage)
+_inquiry_decoder: Final[msgpack.Decoder[AskForWrite | WriteIsLost]] = msgpack.Decoder(AskForWrite | WriteIsLost)
 _stored_decoder: Final = msgpack.Decoder(StoredNotices)
 
 
 def decode_notice_message(data: bytes) -> NoticeMessage:
     """Raises ``ProtocolViolation``."""
-    try:
-        return _message_decoder.decode(data)
-    except (MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_state", f"received malformed notices of writes: {error}") from None
+    return _decode(_message_decoder, data)
+
+
+def decode_inquiry(data: bytes) -> AskForWrite | WriteIsLost:
+    """Raises ``ProtocolViolation``."""
+    return _decode(_inquiry_decoder, data)
 
 
 def decode_stored_notices(data: bytes) -> StoredNotices:
     """Raises ``ProtocolViolation``."""
+    return _decode(_stored_decoder, data)
+
+
+def _decode(decoder: msgpack.Decoder[T], data: bytes) -> T:
     try:
-        return _stored_decoder.decode(data)
+        return decoder.decode(data)
     except (MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_state", f"a record has malformed notices of writes: {error}") from None
+        raise ProtocolViolation("malformed_state", f"received malformed notices of writes: {error}") from None

@@ -221,6 +221,15 @@ class NoticeTable:
         if not by_hash:
             del self.unchecked[notice.shard]
 
+    def end_lost(self, node: str, shard: int, dot: Dot) -> None:
+        """End the notice of a write that its writer ``node`` reports as lost."""
+        writer = self._writers.get(dot.replica_id)
+        if writer is None or writer.node != node:
+            return
+        for key_hash, counter in writer.counters.get(shard, {}).items():
+            if counter == dot.counter:
+                writer.notices[shard, key_hash].ends_at = -inf
+
     def _remove(self, writer: Writer, notice: KnownNotice) -> None:
         self._size -= 1
         del writer.notices[notice.shard, notice.key_hash]

@@ -8,6 +8,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``store``: ``WeakStore``, which opens and closes everything, and gives users the copy to read or write
 - ``usage``: the shards that local users have open, and the keys that they watch
 - ``noticed_writes``: makes an access wait for the writes that other nodes have announced
+- ``write_inquiries``: asks a writer whether such a write is lost
 - ``provisional``: keeps a default that is written offline from replacing the real value
 - ``replicator``: drives anti-entropy: messages, connections and effects
 - ``committer``: group commit of all shards to the disk

@@ -21,12 +21,15 @@ from zmesh.state.protocol.notice_table import NOTICE_S, KnownNotice
 from zmesh.state.weak.disk import ShardsDisk, is_id_of_disk, writer_of
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
+from zmesh.state.weak.write_inquiries import WriteInquiries
 
 # A waiting access asks its home for changes after this time, and then with exponential backoff. The home would
 # otherwise send them in batches.
 FIRST_ASK_S: Final = 0.03
 # After this time it follows the whole shard, because a partial copy never learns of a write that was since replaced.
 WIDEN_S: Final = 0.2
+# After this time it also asks the writer whether the write is lost.
+INQUIRE_S: Final = 0.4
 # The write of a node that is down may be on its way from a replica. An access that can do without it waits this long.
 WRITER_DOWN_S: Final = 0.5
 # After a restart, a node announces its writes to a shard under this many replica ids: its disk's, and the latest.
@@ -53,6 +56,7 @@ class NoticedWrites:
         notices: Notices,
         copies: ShardCopies,
         replicator: Replicator,
+        inquiries: WriteInquiries,
         is_up: Callable[[str], bool],
         clock: Callable[[], float],
     ) -> None:
@@ -60,6 +64,7 @@ class NoticedWrites:
         self._table = notices.table
         self._copies = copies
         self._replicator = replicator
+        self._inquiries = inquiries
         self._is_up = is_up
         self._clock = clock
 
@@ -135,8 +140,16 @@ class NoticedWrites:
             elif waited_s >= ask_after_s:
                 ask_after_s *= 2
                 self._replicator.ask_home(use.number)
+                if waited_s >= INQUIRE_S:
+                    self._ask_writers(required)
             else:
                 await self._wait_for_message(min(deadline - now, ask_after_s - waited_s))
+
+    def _ask_writers(self, notices: list[KnownNotice]) -> None:
+        for notice in notices:
+            node_id = self._node_of(notice)
+            if self._is_up(node_id):
+                self._inquiries.ask(node_id, notice)
 
     async def _wait_for_message(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
