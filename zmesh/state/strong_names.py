@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
@@ -37,6 +38,7 @@ from zmesh.errors import (
 )
 from zmesh.security.crypto.sealing import MAGIC, SIGNATURE_BYTES, is_sealed
 from zmesh.state.api.basis import REVISION, Basis
+from zmesh.state.api.retries import Conflict, RetryQueue, TaskSignal
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.consistency import Eventual, Level, Quorum, Strong
 from zmesh.state.markers import KeyIsStrong, Markers, readers_in
@@ -77,6 +79,7 @@ class StrongNames:
         self._eventual = eventual
         self._quorum = quorum
         self._strong = strong
+        self._turns = RetryQueue(TaskSignal)
         self.markers = markers
 
     def _local_copy(self, key: str) -> Shard:
@@ -174,19 +177,30 @@ class StrongNames:
         key = state.state_id
         # Only an update that expects no value in the Raft store depends on the weak values.
         await self._eventual.readable_copy(key, timeout_s, is_overwrite=basis.revision != 0)
-        while True:
-            previous = None
-            conditions: tuple[Compare, ...] = ()
-            if basis.revision is not None:
-                previous = await self._strong.item(key, timeout_s)
-                await self._check_update(state, basis, previous, timeout_s)
-                conditions = _is_unchanged(key, previous)
-            elif self._store.access_check.may_read(key):
-                previous = await self._strong.item(key, timeout_s)
-                conditions = _is_alike(key, previous)
-            written = await self._write(state, previous, conditions, ttl_s, timeout_s)
-            if written is not None:
-                return written
+        attempt = partial(self._attempt, state, basis, ttl_s, timeout_s)
+        written = None
+        if self.markers.of(key) and ttl_s is None:
+            written = await attempt()
+        # Writes that need a new marker, or have failed once, take turns. In a burst they would disturb each other.
+        while written is None:
+            written = await self._turns.run(Conflict(reads=(key,), writes=(key,), duration_s=0.0), attempt)
+        return written
+
+    async def _attempt(
+        self, state: DistributedState, basis: Basis, ttl_s: float | None, timeout_s: float
+    ) -> DistributedState | None:
+        """Read the previous value, and write the new one. Returns None if the key has changed in between."""
+        key = state.state_id
+        previous = None
+        conditions: tuple[Compare, ...] = ()
+        if basis.revision is not None:
+            previous = await self._strong.item(key, timeout_s)
+            await self._check_update(state, basis, previous, timeout_s)
+            conditions = _is_unchanged(key, previous)
+        elif self._store.access_check.may_read(key):
+            previous = await self._strong.item(key, timeout_s)
+            conditions = _is_alike(key, previous)
+        return await self._write(state, previous, conditions, ttl_s, timeout_s)
 
     async def _check_update(
         self, state: DistributedState, basis: Basis, previous: KeyValue | None, timeout_s: float
