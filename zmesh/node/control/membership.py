@@ -59,6 +59,7 @@ from zmesh.registry.protocol.handshake import NO_ANSWER, OWN_ADDRESS
 from zmesh.registry.protocol.join_batching import NEWCOMER_S, DialOrder, JoinBatcher
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
+    REPLACEABLE,
     BumpIncarnation,
     Heartbeat,
     Hello,
@@ -73,7 +74,6 @@ from zmesh.registry.protocol.messages import (
     RulingsChanged,
     SendToAll,
     SendToNode,
-    ViewNotice,
     ViewRequest,
     ViewUpdate,
 )
@@ -801,8 +801,6 @@ class MembershipDriver:
 
 # At most this many frames of one kind wait for a connection.
 MAX_WAITING_OF_KIND: Final = 64
-# A message of one of these kinds replaces a waiting message of the same kind.
-REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
 
 
 class Outgoing:

@@ -206,6 +206,9 @@ class SuspicionNotice(Struct, array_like=True, frozen=True, tag=45):
     node_id: Name
 
 
+# While a connection opens, a message of one of these kinds replaces a waiting message of the same kind.
+REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
+
 MembershipMessage = (
     Heartbeat
     | HeartbeatAnswer

@@ -29,6 +29,7 @@ from zmesh.registry.control_events import ControlNotice, ExpelledNotice, Incarna
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
+    REPLACEABLE,
     BumpIncarnation,
     Heartbeat,
     MembershipEffect,
@@ -54,7 +55,7 @@ DATA_PORT: Final = 7652
 PUBLISH_PORT: Final = 7653
 # A probe of a port is answered after this time.
 ROUND_TRIP_S: Final = 0.003
-# This many kinds of messages may wait for one connection.
+# This many messages may wait for one connection.
 MAX_WAITING: Final = 64
 # This many verified signatures are remembered.
 MAX_VERIFIED: Final = 1 << 20
@@ -203,7 +204,7 @@ class ControlProcess(MachineProcess):
             lambda: not self.machine.view.is_small_mesh,
             lambda: len(self.machine.view),
         )
-        # There is one stream per address. Until it is open, the newest message of each kind waits.
+        # There is one stream per address.
         self._streams: dict[str, Stream] = {}
         self._waiting: dict[str, dict[str, ControlFrame]] = {}
         self._expelled: set[str] = set()
@@ -343,7 +344,7 @@ class ControlProcess(MachineProcess):
                 self._notify(ExpelledNotice(node_id, reason))
 
     def send_to_member(self, to: Contact, message: MembershipMessage) -> None:
-        """Send over a connection. Until it is open, the newest message of each kind waits."""
+        """Send over a connection. Until it is open, messages wait."""
         address = to.hosts[0]
         frame = ControlFrame(to.node_id, encode_membership(message))
         stream = self._streams.get(address)
@@ -354,6 +355,8 @@ class ControlProcess(MachineProcess):
             return
         waiting = self._waiting.setdefault(address, {})
         kind = type(message).__name__
+        if not isinstance(message, REPLACEABLE):
+            kind += f" {len(waiting)}"
         if kind in waiting or len(waiting) < MAX_WAITING:
             waiting[kind] = frame
 
