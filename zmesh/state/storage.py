@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from zmesh.state.weak.disk import ShardsStorage
 
 
-class StoredState(NamedTuple):
+class StoppedStore(NamedTuple):
     """The contents of a stopped node's weak store."""
 
     # The node's last run has left these contents.
@@ -41,12 +41,12 @@ class StateStorage(NamedTuple):
 
         return cls(StoredShards(files.weak), ReplicaFileStorage(files.strong))
 
-    def read_weak(self, node_id: str, incarnation: int) -> StoredState:
+    def read_weak(self, node_id: str, incarnation: int) -> StoppedStore:
         """Load the weak store of a stopped node, which must not start meanwhile. Blocks. Raises ``JournalError``."""
         losses: list[JournalLoss] = []
         disk = self.weak.open(node_id, operator.call, losses.append)
         disk.close()
-        return StoredState(incarnation, disk.shards, losses)
+        return StoppedStore(incarnation, disk.shards, losses)
 
 
 class VoterMemory(NamedTuple):

@@ -14,7 +14,7 @@ from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
-from zmesh.state.storage import StoredState
+from zmesh.state.storage import StoppedStore
 
 
 class NodeDirectory(NamedTuple):
@@ -75,7 +75,7 @@ class MachineHome(Protocol):
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
 
-    def read_state(self, name: str) -> StoredState | None:
+    def read_state(self, name: str) -> StoppedStore | None:
         """Read a stopped node's weak store, or return None if its name is in use. Blocks. Raises ``JournalError``.
 
         A revoked node has no shards.

@@ -25,7 +25,7 @@ from zmesh.security.crypto.keys import remove, write_private
 from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import INCARNATION, JOURNAL, IdentityLock, NameUse, StateFiles
 from zmesh.security.policy.enforcer import machine_of
-from zmesh.state.storage import StateStorage, StoredState
+from zmesh.state.storage import StateStorage, StoppedStore
 
 STATE_FILE: Final = StateFiles.of(Path()).weak.name
 JOURNAL_LOG: Final = f"{JOURNAL}-wal"
@@ -141,14 +141,14 @@ class KeystoreMachine:
         with self._nodes.borrowed(name) as is_borrowed:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
 
-    def read_state(self, name: str) -> StoredState | None:
+    def read_state(self, name: str) -> StoppedStore | None:
         is_revoked = self._keystore.is_revoked(name)
         with self._nodes.borrowed(name) as is_borrowed:
             if not is_borrowed:
                 return None
             incarnation = self._incarnation_of(name)
             if is_revoked:
-                return StoredState(incarnation, shards={}, losses=[])
+                return StoppedStore(incarnation, shards={}, losses=[])
             return StateStorage.of(StateFiles.of(self._nodes.path(name))).read_weak(name, incarnation)
 
     def mark_as_merged(self, name: str, incarnation: int) -> None:

@@ -22,7 +22,7 @@ from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.security.policy.enforcer import machine_of
-from zmesh.state.storage import StoredState
+from zmesh.state.storage import StoppedStore
 
 RETRY: Final = Backoff(1.0, 60.0)
 # A scan reads up to this many journals whose messages wait for their node's name. If there are more, all are read in
@@ -170,7 +170,7 @@ class Siblings:
             return await in_thread(self._machine.identity_of, name)
         return None
 
-    async def read_state(self, sibling: Sibling) -> StoredState | None:
+    async def read_state(self, sibling: Sibling) -> StoppedStore | None:
         """Read a sibling's weak store, or return None if its name is in use. Raises ``NetworkError``."""
         # A scan must not find the name borrowed by this very node.
         async with self._scanning:

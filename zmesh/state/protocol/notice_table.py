@@ -34,7 +34,7 @@ SWEEP_S: Final = 10.0
 MAX_WAITING_WRITES: Final = 8192
 
 
-class Writer(Struct, eq=False):
+class NoticedWriter(Struct, eq=False):
     """A replica id that has notices."""
 
     node: str
@@ -90,7 +90,7 @@ class NoticeTable:
         self._referrer_id = f"{own}~{incarnation:x}"
         self._version = 0
         # The writers by replica id, in the order of their versions.
-        self._writers: dict[str, Writer] = {}
+        self._writers: dict[str, NoticedWriter] = {}
         self._size = 0
         self._sweep_at = -inf
         # The notices whose writes have not been found on this node yet, by shard, key hash and replica id.
@@ -105,7 +105,7 @@ class NoticeTable:
             self._add_waiting_writes()
         return self._version
 
-    def writer_of(self, notice: KnownNotice) -> Writer | None:
+    def writer_of(self, notice: KnownNotice) -> NoticedWriter | None:
         """Returns None if the table has dropped the writer."""
         return self._writers.get(notice.replica_id)
 
@@ -161,17 +161,17 @@ class NoticeTable:
             self._sweep(now)
         return self._version != version_before
 
-    def _writer(self, node: str, replica_id: str, stamp: int) -> Writer:
+    def _writer(self, node: str, replica_id: str, stamp: int) -> NoticedWriter:
         writer = self._writers.get(replica_id)
         if writer is None:
-            writer = self._writers[replica_id] = Writer(node, replica_id)
+            writer = self._writers[replica_id] = NoticedWriter(node, replica_id)
         if stamp >= writer.stamp:
             writer.stamp = stamp
             writer.node = node
         return writer
 
     def _add(
-        self, now: float, writer: Writer, shard: int, key_hash: int, run: Span, ends_at: float, source: str
+        self, now: float, writer: NoticedWriter, shard: int, key_hash: int, run: Span, ends_at: float, source: str
     ) -> None:
         first, counter = run
         known = writer.notices.get((shard, key_hash))
@@ -230,7 +230,7 @@ class NoticeTable:
             if counter == dot.counter:
                 writer.notices[shard, key_hash].ends_at = -inf
 
-    def _remove(self, writer: Writer, notice: KnownNotice) -> None:
+    def _remove(self, writer: NoticedWriter, notice: KnownNotice) -> None:
         self._size -= 1
         del writer.notices[notice.shard, notice.key_hash]
         if notice.key_hash > REFERRAL:
@@ -261,7 +261,7 @@ class NoticeTable:
         if self.version == since_version:
             return []
         news = []
-        passed: dict[Writer, list[KnownNotice]] = {}
+        passed: dict[NoticedWriter, list[KnownNotice]] = {}
         for writer in reversed(self._writers.values()):
             if writer.version <= since_version:
                 break
@@ -317,12 +317,12 @@ def _supersedes(now: float, counter: int, ends_at: float, known: KnownNotice) ->
     return may_replace and ends_at > known.ends_at + LONGER_LIFE_S
 
 
-def _by_urgency(now: float, writers: Iterable[Writer]) -> list[Writer]:
+def _by_urgency(now: float, writers: Iterable[NoticedWriter]) -> list[NoticedWriter]:
     """Sort writers: this node, then those that have just told it of their writes, then by their latest write."""
     return sorted(writers, key=lambda each: (each.is_own, now < each.heard_at + URGENT_S, each.ends_at), reverse=True)
 
 
-def _describe(now: float, writer: Writer, known: Iterable[KnownNotice], max_keys: int) -> WriterNotices:
+def _describe(now: float, writer: NoticedWriter, known: Iterable[KnownNotice], max_keys: int) -> WriterNotices:
     """Convert notices for sending. The latest ``max_keys`` name their keys, unless they have ended."""
     kept: list[Notice] = []
     to_fold: list[Notice] = []

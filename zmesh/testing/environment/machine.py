@@ -19,7 +19,7 @@ from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.node.revival.revived_node import run_revived
 from zmesh.security.node_identities import NameUse
-from zmesh.state.storage import StateStorage, StoredState
+from zmesh.state.storage import StateStorage, StoppedStore
 from zmesh.testing.environment.node import SimulatedHome
 from zmesh.testing.simulation import CoroutineProcess, Main, Place, Simulation
 from zmesh.testing.storage.message_journal import SimulatedMessages
@@ -170,7 +170,7 @@ class SimulatedMachineHome:
             return None
         return SimulatedMessages(self._machine.hosts[name]).summary()
 
-    def read_state(self, name: str) -> StoredState | None:
+    def read_state(self, name: str) -> StoppedStore | None:
         if self._machine.use_of(name) is not NameUse.FREE:
             return None
         host = self._machine.hosts[name]
