@@ -1,7 +1,6 @@
 """The shared state of stopped nodes is merged from their files: once, and only when somebody may read it."""
 
 import asyncio
-from functools import partial
 from itertools import count, islice
 
 import pytest
@@ -12,7 +11,6 @@ from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel
 from zmesh.node.revival.siblings import Siblings
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.protocol.notice_table import KEEP_S
 from zmesh.testing.environment.machine import SimulatedMachine
 
 
@@ -309,7 +307,8 @@ async def test_starting_peer_waits_for_a_merging_node_that_is_no_replica(mesh, m
     assert await results(await start(mesh, lamp), 1) == [b"done"]
 
 
-@partial(directed, longest_s=KEEP_S + 60)
+@pytest.mark.usefixtures("without_notices")  # The notice of the deletion would make the reader fetch the whole shard.
+@directed
 async def test_partial_copies_neither_delete_other_keys_nor_bring_deleted_ones_back(mesh):
     """A shard with many writers is followed only in part, by the stopped node and by the one that merges it."""
     keys = list(islice((key for key in map(str, count()) if shard_of(key) == shard_of("plan")), 10))
@@ -321,33 +320,25 @@ async def test_partial_copies_neither_delete_other_keys_nor_bring_deleted_ones_b
         other = await start(mesh, desk, f"desk/other-{key}")
         await other.put(key, b"kept")
         await other.stop()
+    reader = await start(mesh, desk, "desk/reader")
+    assert await reader.get(keys[0]) == b"kept"
+    await asyncio.sleep(3)
+    copy = node_of(reader.network).state_host.weak.copies[shard_of("plan")]
+    assert copy.home_filter is not None
+
+    # The writer's file is out of sight until its key is deleted.
     writer = await start(mesh, desk)
     await writer.put("plan", b"deleted")
+    del desk.hosts[writer.name]
     await writer.stop()
     await asyncio.sleep(1)
     await replica.call(replica.network.state.delete, "plan")
-    await asyncio.sleep(KEEP_S + 10)  # A notice of the deletion would make the reader fetch the whole shard.
-
-    # The writer's file is out of sight until the reader has its partial copy.
-    del desk.hosts[writer.name]
-    reader = await start(mesh, desk, "desk/reader")
-    assert await reader.get("plan") is None
-    await asyncio.sleep(3)
-    assert node_of(reader.network).state_host.weak.copies[shard_of("plan")].home_filter is not None
-    seen = []
-
-    async def watch():
-        async for state in reader.network.state.watch("plan"):
-            seen.append(state)
-
-    reader.call(watch)
-    await asyncio.sleep(0.1)
-    seen.clear()
+    await asyncio.sleep(1)
     desk.hosts[writer.name] = writer.host
-    desk.marks.pop(writer.name)
-    desk.merges.clear()
-    await (await start(mesh, desk, "desk/visitor")).stop()
-    await asyncio.sleep(3)
-    assert (desk.merges.count(writer.name), seen) == (2, [])
+    await reader.call(node_of(reader.network).reviver.first_reads.hold, must_scan=True)
+    await mesh.until(lambda: writer.name in desk.merges, 5)
+    for _ in range(100):
+        await asyncio.sleep(0.001)
+        assert not copy.shard.items("plan")
     for program in replica, reader:
         assert [await program.get(key) for key in keys] == [b"kept"] * len(keys)

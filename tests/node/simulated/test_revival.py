@@ -11,7 +11,6 @@ from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
 from zmesh.node.revival.reviver import MAX_RUNS
 from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
-from zmesh.state.weak.noticed_writes import NoticedWrites
 from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.replicator import Replicator
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -481,16 +480,6 @@ async def test_state_of_a_killed_program_does_not_wait_for_its_resume_window(mes
         writer.host.kill()
         await asyncio.sleep(5)
     assert (await reader.get("plan"), revived(desk)) == (b"done", [])
-
-
-@pytest.fixture
-def without_notices(monkeypatch):
-    """Treat all writes like merged ones, which no running node announces. Notices would make readers wait anyway."""
-
-    async def do_not_wait(*_arguments, **_options):
-        pass
-
-    monkeypatch.setattr(NoticedWrites, "wait", do_not_wait)
 
 
 class SlowEpochTracker(EpochTracker):

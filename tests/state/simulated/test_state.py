@@ -20,8 +20,8 @@ from zmesh.state.consistency import Quorum
 from zmesh.state.protocol.kv_codec import CommandResults
 from zmesh.state.protocol.kv_store import Lease
 from zmesh.state.protocol.lease_clocks import HeldLease, LeaseTimers
+from zmesh.state.strong import locks
 from zmesh.state.strong import server as member
-from zmesh.state.strong import store
 from zmesh.state.strong.client.requests import GroupRequests
 from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.replica import PendingRequests
@@ -164,7 +164,7 @@ def test_without_any_of_its_rules_a_lock_has_two(rule: str, monkeypatch: pytest.
     elif rule == "a new leader waits":
         monkeypatch.setattr(member, "LeaseTimers", lambda now, ttls_ms: LeaseTimers(now - TTL_S, ttls_ms))
     else:
-        monkeypatch.setattr(store, "ahead_of", lambda waiting, token: None)
+        monkeypatch.setattr(locks, "ahead_of", lambda waiting, token: None)
     ((is_held, _, _),) = holders()
     assert is_held
 

@@ -145,7 +145,7 @@ def closes_holes_in_the_cloud(patch: Patch) -> None:
 
 
 def leaves_earlier_sums(patch: Patch) -> None:
-    patch.setattr(Shard, "_own_sums", lambda shard, key: [])
+    patch.setattr(crdt.KeyItems, "sums_of", lambda key_items, replica_id: {})
     patch.setattr(crdt, "contains_sum", lambda later, dot: later.dot.replica_id == dot.replica_id and dot < later.dot)
 
 
