@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.process.lock_context import context_without_locks
+from zmesh.base.process.lock_context import HELD_LOCKS, context_without_locks
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
 # Supervised work is restarted after these delays, in seconds.
@@ -131,7 +131,11 @@ class Tasks:
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
         """Run a coroutine once, such as one answer or one step. Use ``supervise`` for work that must keep running."""
         name = name or getattr(work, "__qualname__", "task")
-        task = context_without_locks().run(asyncio.get_running_loop().create_task, work, name=f"zmesh {name}")
+        create_task = asyncio.get_running_loop().create_task
+        if HELD_LOCKS.get():
+            task = context_without_locks().run(create_task, work, name=f"zmesh {name}")
+        else:
+            task = create_task(work, name=f"zmesh {name}")
         self._running[task] = None
         task.add_done_callback(self._ended)
         return task
