@@ -34,7 +34,7 @@ def hash_key(key: str) -> int:
     return max(int.from_bytes(digest, "big"), REFERRAL + 1)
 
 
-class Notice(Struct, array_like=True, frozen=True, omit_defaults=True, gc=False):
+class Notice(Struct, array_like=True, frozen=True, gc=False):
     """A writer's latest write to a key."""
 
     shard: _Shard
