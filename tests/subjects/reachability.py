@@ -359,7 +359,7 @@ class PathsWork(Checker):
             self._changed_at = changed_at
             self._needed_s.clear()
         for node in self._nodes():
-            self._needed_s.update((node.node_id, name) for name in set(node.partners()) if node.member(name))
+            self._needed_s.update((node.node_id, name) for name in dict.fromkeys(node.partners()) if node.member(name))
         if world.now - changed_at >= STABLE_S and self._has_hub():
             for complaint in self.complaints():
                 world.fail(None, complaint)

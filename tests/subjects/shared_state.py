@@ -142,7 +142,7 @@ class Model:
         for reader in readers:
             values, roster = self.final_reads[reader]
             if values != first_values:
-                found.append(f"{reader} and {readers[0]} disagree about {values.items() ^ first_values.items()}")
+                found.append(f"{reader} and {readers[0]} disagree: {values} and {first_values}")
             for key in filter(self.must_last, self.attempted):
                 if not self.confirmed[key] <= values.get(key, 0) <= self.attempted[key]:
                     found.append(f"{reader} reads {values.get(key)} from {key}, and not {self.confirmed[key]}")

@@ -14,6 +14,8 @@ from tests.support.directed import directed, ephemeral
 from tests.support.former_writers import KEY, add_former_writers
 from tests.support.real_meshes import node_of
 from zmesh.node.control.thread import clear_caches
+from zmesh.state.protocol.notice_table import NOTICE_S
+from zmesh.state.strong.locks import HANDOVER_S
 from zmesh.testing.storage.message_journal import SimulatedJournal
 from zmesh.testing.storage.shards import SimulatedShardsDisk
 
@@ -29,9 +31,10 @@ WRITERS = 40  # that one operation adds
 DAY_S = 86_400
 aging = partial(directed, longest_s=1000)
 
-# What holds each residue. The first three have limits that so few operations do not reach.
+# What holds each residue. The first four have limits that so few operations do not reach.
 RESIDUES = {
     "recent writes": "Log EventHistory KeyValue FrameHistory _DroppedFrames _Segment HeldFrame",
+    "notices": "NoticeTable NoticedWriter KnownNotice",
     "recent names": (
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
@@ -196,8 +199,16 @@ async def test_new_names_leave_only_the_stated_residues(mesh):
     servers = await three_servers(mesh)
     await asyncio.sleep(BRIEF_S)
     unused = await traffic_during(servers, asyncio.sleep(IDLE_S))
-    growth = await age(servers, partial(servers[0].call, use_new_names, servers[0].network))
+
+    async def use_in_bursts(number):
+        # A job's record has the notices of its burst, so all bursts must have the same length.
+        if number % N == 0:
+            await asyncio.sleep(NOTICE_S)
+        await servers[0].call(use_new_names, servers[0].network, number)
+
+    growth = await age(servers, use_in_bursts, 2 * HANDOVER_S + 10)
     limits = {"recent writes": 50_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
+    limits["notices"] = 7000
     growth.check(entries=1, stored_bytes=300, memory_bytes=limits)
     assert growth.idle_messages < 1.2 * unused["messages"]
 
@@ -234,6 +245,7 @@ async def test_killed_containers_leave_only_the_stated_residues(mesh):
 
     growth = await age(servers, run_container)
     limits = {"recent writes": 1000, "recent nodes": 25_000, "former writers": 6000, "durable pairs": 600}
+    limits["notices"] = 7000
     growth.check(entries=2, stored_bytes=300, memory_bytes=limits)
     assert [loss for server in servers for loss in server.network.losses()] == []
 

@@ -10,7 +10,7 @@ from zmesh.state.protocol.causal_context import CausalContext, Dot
 from zmesh.state.protocol.crdt import CrdtItem, Delta, ItemKind, Shard
 from zmesh.state.protocol.crdt_values import put_versioned, siblings
 
-KEYS = {kind: kind.name.lower() for kind in ItemKind if kind != ItemKind.DOCUMENT}
+KEYS = {kind: kind.name.lower() for kind in ItemKind if kind not in (ItemKind.DOCUMENT, ItemKind.MARKER)}
 NAMED = (ItemKind.SET, ItemKind.MAP)
 Value = object
 
