@@ -72,6 +72,7 @@ class SimulatedJournal:
         self._host = host
         self._call_on_loop = call
         self._on_loss = on_loss
+        self._is_closed = False
         self._queue: list[JournalTask[Any]] = []
         # These tasks are being committed, and have found these losses.
         self._committing: list[JournalTask[Any]] = []
@@ -93,6 +94,8 @@ class SimulatedJournal:
     def submit(
         self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, may_wait: bool = False
     ) -> None:
+        if self._is_closed:
+            raise JournalError("the simulated journal is closed: nothing can be stored until it is reopened")
         self._queue.append(JournalTask(work, done))
         if not self._committing:
             # A task that ``may_wait`` is delayed, so that it can share the commit of a later one.
@@ -127,6 +130,7 @@ class SimulatedJournal:
 
     def close(self) -> None:
         self._flush()
+        self._is_closed = True
         self._connection.close()
 
     def _flush(self) -> None:
