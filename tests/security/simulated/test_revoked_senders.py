@@ -345,7 +345,7 @@ async def test_work_that_another_machine_has_taken_over_is_refused(mesh, to):
     await stored_at(desk, laptop, 5, to)
     spare = await mesh.node("spare")
     await (door := Door(is_free=False)).install(spare, to, DOOR + 1)
-    await mesh.until(lambda: spare.statistics.durable_kept == 5, 60.0)
+    await mesh.until(lambda: spare.statistics.durable_kept == 5 and door.begun, 60.0)
     await revoke(hub)
     door.is_free = True
     await expect(mesh, door, [0])
