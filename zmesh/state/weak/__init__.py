@@ -7,6 +7,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 
 - ``store``: ``WeakStore``, which opens and closes everything, and gives users the copy to read or write
 - ``usage``: the shards that local users have open, and the keys that they watch
+- ``copy_loader``: fetches the other nodes' writes before a copy is first used
 - ``noticed_writes``: makes an access wait for the writes that other nodes have announced
 - ``write_inquiries``: asks a writer whether such a write is lost
 - ``provisional``: keeps a default that is written offline from replacing the real value

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.model import RESERVED_KEYS
@@ -18,6 +18,7 @@ from zmesh.state.protocol.crdt import Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.notice_codec import ANY_KEY, REFERRAL, hash_key
 from zmesh.state.protocol.notice_table import NOTICE_S, KnownNotice
+from zmesh.state.weak.copy_loader import CopyLoader
 from zmesh.state.weak.disk import ShardsDisk, is_id_of_disk, writer_of
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
@@ -36,13 +37,6 @@ WRITER_DOWN_S: Final = 0.5
 MAX_EARLIER_IDS: Final = 3
 
 
-class ShardCopies(Protocol):
-    """The part of ``WeakStore`` that opens and fills this node's copies."""
-
-    def shard(self, use: ShardUse) -> Shard: ...
-    def follow(self, use: ShardUse, need: Need, timeout_s: float) -> Awaitable[None]: ...
-
-
 class NoticedWrites:
     """Waits until this node's copy has the writes that are known to precede an access.
 
@@ -54,7 +48,7 @@ class NoticedWrites:
     def __init__(
         self,
         notices: Notices,
-        copies: ShardCopies,
+        loader: CopyLoader,
         replicator: Replicator,
         inquiries: WriteInquiries,
         is_up: Callable[[str], bool],
@@ -62,7 +56,7 @@ class NoticedWrites:
     ) -> None:
         self._notices = notices
         self._table = notices.table
-        self._copies = copies
+        self._loader = loader
         self._replicator = replicator
         self._inquiries = inquiries
         self._is_up = is_up
@@ -136,7 +130,7 @@ class NoticedWrites:
             if not key or waited_s >= WIDEN_S or any(notice.key_hash == ANY_KEY for notice in missing):
                 need = WHOLE_SHARD
             if not use.is_following(need):
-                await self._copies.follow(use, need, deadline - now)
+                await self._loader.follow(use, need, deadline - now)
             elif waited_s >= ask_after_s:
                 ask_after_s *= 2
                 self._replicator.ask_home(use.number)
@@ -174,7 +168,7 @@ class NoticedWrites:
 
     def _still_missing(self, use: ShardUse, key: str, notices: list[KnownNotice]) -> list[KnownNotice]:
         """Check off the notices whose writes the copy has, and return the others."""
-        shard = self._copies.shard(use)
+        shard = self._loader.open_copy(use)
         missing = []
         for notice in notices:
             if self._has_write(use, shard, key, notice):
