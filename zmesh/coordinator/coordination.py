@@ -385,7 +385,7 @@ class Coordination(Locks):
             health=None,
             weight=1,
         )
-        self._mailboxes[agent.agent_id].make_multiplexed()
+        self._mailboxes[agent.agent_id].calls.make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_draining)
         # If this call fails, the caller gets no handle to close, so undo the registration here.

@@ -138,7 +138,7 @@ class FunctionService:
         server.history.add_sampled_queue(server, partial(server.waiting_in, node.plane.mailboxes[agent.agent_id]))
         # To *defer* a call is to start it in a thread directly, which saves an asyncio task.
         if server.can_defer:
-            node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
+            node.plane.mailboxes[agent.agent_id].runner.defer_requests(server.defer)
         if server.slots is not None:
             node.agent_manager.slot_server.add(agent.agent_id, server.slots)
 

@@ -139,7 +139,7 @@ class SubscriberServer:
         # A plain function that handles one event at a time can get several in one trip to its thread.
         needs_setup_per_event = self._new_context is not None or self._middleware is not None
         if self._is_sync and concurrency == 1 and not needs_setup_per_event:
-            self._mailbox.batch_handler = self._handle
+            self._mailbox.runner.task_reuse.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._drops = subscription.drops
         self._agent.on_missed(self._report_gap)
@@ -171,7 +171,7 @@ class SubscriberServer:
         As the ``batch_handler``, this method is also offered the ``following`` messages. Those that ``_call_each`` pops
         count as handled. The rest stay in the mailbox, which may withdraw its offer while the thread runs.
         """
-        while self._gap_positions and self._gap_positions[0] <= self._mailbox.position:
+        while self._gap_positions and self._gap_positions[0] <= self._mailbox.calls.position:
             self._gap_positions.popleft()
             self._next_event_follows_gap = True
 

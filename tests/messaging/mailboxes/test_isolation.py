@@ -1,4 +1,4 @@
-"""Whichever loop of ``Mailbox`` calls a handler, its context variables, errors and cancellation affect no other."""
+"""Whichever loop calls a handler, its context variables, errors and cancellation affect no other."""
 
 from __future__ import annotations
 
@@ -117,21 +117,21 @@ async def actor(a, b, recorder):
 
 # Each case names a function that must call its handlers, so that every loop stays covered.
 CASES = {
-    "plain messages": (agents("plain"), "Mailbox._handle_one_way"),
-    "async messages": (agents("coroutine"), "Mailbox._handle_one_way"),
-    "waiting messages": (agents("suspending"), "Mailbox._handle_backlog"),
-    "alternating agents": (agents("plain", count=2), "Mailbox.run_interleaved"),
-    "one trace": (agents("plain", trace=lambda _: f"00-{1:032x}-{1:016x}-01"), "Mailbox._handle_traced"),
+    "plain messages": (agents("plain"), "HandlerRunner._handle_one_way"),
+    "async messages": (agents("coroutine"), "HandlerRunner._handle_one_way"),
+    "waiting messages": (agents("suspending"), "TaskReuse.handle_backlog"),
+    "alternating agents": (agents("plain", count=2), "_run_interleaved"),
+    "one trace": (agents("plain", trace=lambda _: f"00-{1:032x}-{1:016x}-01"), "HandlerRunner._handle_traced"),
     "many traces": (
         agents("plain", trace=lambda number: f"00-{number + 9:032x}-{1:016x}-00"),
-        "Mailbox._handle_traced",
+        "HandlerRunner._handle_traced",
     ),
-    "plain requests": (agents("plain", method="request"), "Mailbox._handle_requests"),
-    "async function": (served(in_thread=False), "Mailbox._handle_requests"),
+    "plain requests": (agents("plain", method="request"), "HandlerRunner._handle_requests"),
+    "async function": (served(in_thread=False), "HandlerRunner._handle_requests"),
     "plain function": (served(in_thread=True), "_DeferredCall.run"),
-    "actor": (actor, "Mailbox._handle_requests"),
-    "async subscriber": (served(in_thread=False, topic="visits"), "Mailbox._handle_one_way"),
-    "queue member": (served(in_thread=False, topic="visits", queue="log"), "Mailbox._handle_one_way"),
+    "actor": (actor, "HandlerRunner._handle_requests"),
+    "async subscriber": (served(in_thread=False, topic="visits"), "HandlerRunner._handle_one_way"),
+    "queue member": (served(in_thread=False, topic="visits", queue="log"), "HandlerRunner._handle_one_way"),
     "plain subscriber": (served(in_thread=True, topic="visits"), "SubscriberServer._call_each"),
 }
 

@@ -213,7 +213,7 @@ async def test_the_position_returns_to_a_batch_that_an_urgent_message_has_overta
         await bench.deliver(0, [WAITS], priority=2)
         for position in (20, 0):
             await bench.finish(0)
-            assert bench.mailbox.position == position
+            assert bench.mailbox.calls.position == position
 
 
 class Prefetching(Scripted):
@@ -221,7 +221,7 @@ class Prefetching(Scripted):
 
     def __init__(self):
         super().__init__()
-        self.mailbox.batch_handler = self.handle_batch
+        self.mailbox.runner.task_reuse.batch_handler = self.handle_batch
         self.prefetched = None
 
     async def handle_batch(self, message, prefetched):

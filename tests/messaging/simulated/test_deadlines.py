@@ -69,7 +69,7 @@ async def test_no_handler_is_begun_after_the_deadline(mesh: SimulatedMesh, monke
     seven, _ = await agents(a, b, b_handler=blocks)
     mailbox = node_of(b).plane.mailboxes[9]
     clock = mailbox.clock
-    monkeypatch.setattr(mailbox, "clock", lambda: clock() + now)
+    monkeypatch.setattr(mailbox.runner, "clock", lambda: clock() + now)
     asked = [asyncio.create_task(seven.request(9, b"%d" % number, timeout_s=1.0)) for number in range(6)]
     results = await asyncio.gather(*asked, return_exceptions=True)
     assert len(begun) <= 2

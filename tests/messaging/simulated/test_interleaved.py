@@ -12,7 +12,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of, node_of, statistics, until
 from zmesh.messaging.links.large_payloads import BURST_FRAME_BYTES
-from zmesh.messaging.mailboxes.mailbox import STARTS_PER_TICK
+from zmesh.messaging.mailboxes.start_schedule import STARTS_PER_TICK
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.frames import SEALED, Kind, encode
 

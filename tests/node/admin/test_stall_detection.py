@@ -275,7 +275,7 @@ async def test_a_handler_that_blocks_beyond_the_deadline_has_failed(mesh: Simula
     seven = await a.register_agent(7)
     await a.register_agent(9, handler=lambda message: took_s.append(len(message.payload)))
     # No simulated handler takes time, so the mailbox's clock is put forward.
-    node_of(a).plane.mailboxes[9].clock = lambda: clock() + sum(took_s)
+    node_of(a).plane.mailboxes[9].runner.clock = lambda: clock() + sum(took_s)
     await ask(seven, [b""], timeout_s=0.01)
     await ask(seven, [b"late"])
     assert (await a.activity("a")).failures == {9: 1}

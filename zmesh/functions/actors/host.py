@@ -154,7 +154,7 @@ class ActorHost:
                     agent_id=None, capabilities=[name], handler=handler, metadata=metadata, health=None, weight=1
                 )
                 # All keys share this mailbox. Remove its concurrency limit, so that a slow key cannot block the others.
-                node.plane.mailboxes[agent.agent_id].make_multiplexed()
+                node.plane.mailboxes[agent.agent_id].calls.make_multiplexed()
                 self.agents[method.server] = agent
         except NetworkError:
             await self.agent.close()

@@ -25,7 +25,7 @@ from zmesh.messaging.durable.headers import headers_for_handler
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
-from zmesh.messaging.mailboxes.mailbox import QUERY
+from zmesh.messaging.mailboxes.outcomes import QUERY
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
@@ -287,7 +287,7 @@ class InboxDispatcher:
             # Nobody waits for the answer to a durable query, so the answer is dropped.
             has_answered_query = payload and MESSAGE_TYPES[stored.message_type] is QUERY
             if has_answered_query and stored.to_agent in self._mailboxes:
-                self._mailboxes[stored.to_agent].report_dropped_answer()
+                self._mailboxes[stored.to_agent].runner.outcomes.report_dropped_answer()
         self._to_report[correlation] = dispatched
         if not self._is_scheduled:
             self._schedule()

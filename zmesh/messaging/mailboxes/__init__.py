@@ -5,7 +5,12 @@ callback that has read the frame, and becomes a task only if it suspends. Otherw
 batch waits in a bounded backlog. A message holds credit of its sender until it is handled, and a full mailbox either
 makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 
-- ``mailbox``: ``Mailbox``, which calls the handler.
+- ``mailbox``: ``Mailbox``, which decides whether a batch is handled at once or waits.
+- ``runner``: the loops that call the handler.
+- ``calls``: the concurrency slots and the credit that an agent's suspended calls use.
+- ``start_schedule``: how many waiting messages get a handler in one tick of the event loop.
+- ``task_reuse``: the fast path on which a handler's task continues with waiting messages.
+- ``deferred``: the fast path for requests that need no task.
 - ``table``: ``Mailboxes``, all mailboxes of a node, with the sweep for expired messages and stuck handlers.
 - ``running``: the node's suspended handlers, their deadlines and keepalives.
 - ``turns``: how a handler that blocks the event loop takes turns with the sockets.

@@ -36,11 +36,6 @@ from zmesh.messaging.protocol.control_codec import AllowanceUpdate
 
 # Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
 BUFFERED_WINDOWS: Final = 4
-# After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
-# Otherwise they would pile up and slow down garbage collection: a thousand double the CPU time per handler.
-STARTS_PER_TICK: Final = 48
-HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
 # These aliases save a lookup in the enum for each batch.
 BLOCK = Overflow.BLOCK
 DROP_OLDEST = Overflow.DROP_OLDEST
@@ -60,16 +55,16 @@ class Backlog:
         agent_id: int,
         limits: MailboxLimits,
         failures: FailureReporter,
-        queue: PriorityQueue[Batch],
         waiting: WaitingBatches,
     ) -> None:
         self._agent_id = agent_id
-        # This index finds a batch by its message numbers, in all backlogs of the node. It must follow ``_queue``.
+        # This index finds a batch by its message numbers, in all backlogs of the node. It must follow ``batches``.
         self._node_index = waiting
         self._overflow = limits.overflow
         self._buffered_bytes = limits.buffered_bytes
         self._reporter = failures
-        self._queue = queue
+        # Only this class modifies the queue. Hot paths read its length directly, which saves a call.
+        self.batches: PriorityQueue[Batch] = PriorityQueue()
         self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
         self._limit = limits.limit
         self._limit_bytes = limits.limit_bytes
@@ -77,22 +72,22 @@ class Backlog:
         self.on_ready: Callable[[], None] | None = None
 
     def __bool__(self) -> bool:
-        return self._queue.length > 0
+        return self.batches.length > 0
 
     def __len__(self) -> int:
-        return len(self._queue)
+        return len(self.batches)
 
     def __iter__(self) -> Iterator[Batch]:
-        return iter(self._queue)
+        return iter(self.batches)
 
     @property
     def load(self) -> int:
         """An estimate of ``queued`` that does not visit each batch."""
-        return max(len(self._queue), self._pressure.queued) if self._queue else 0
+        return max(len(self.batches), self._pressure.queued) if self.batches else 0
 
     @property
     def queued(self) -> int:
-        return sum(batch.left for batch in self._queue)
+        return sum(batch.left for batch in self.batches)
 
     @property
     def queued_bytes(self) -> int:
@@ -108,7 +103,7 @@ class Backlog:
         batch.agent_id = self._agent_id
         self._node_index.add(batch)
         if batch.is_durable:
-            self._queue.put(batch.priority, batch)
+            self.batches.put(batch.priority, batch)
             return batch.left
         # ``source`` leads to the sender that may be told to pause. A mailbox that drops messages pauses nobody.
         source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
@@ -119,7 +114,7 @@ class Backlog:
         updates = self._pressure.arrived(source, batch.left, size, batch.priority, is_crowded=is_crowded)
         # Pausing a sender buffers its queued batches. The new batch is buffered below, so it is queued only afterwards.
         self._apply_allowances(updates)
-        self._queue.put(batch.priority, batch)
+        self.batches.put(batch.priority, batch)
         if self._overflow is not BLOCK:
             self.drop_excess(batch, is_relaxed)
         if is_relaxed and source is None:
@@ -143,7 +138,7 @@ class Backlog:
         remainder = batch.copy()
         remainder.agent_id = self._agent_id
         self._node_index.add(remainder)
-        self._queue.put_back(batch.priority, remainder)
+        self.batches.put_back(batch.priority, remainder)
         if not batch.is_durable:
             # Only count the messages. No sender is named, so none is paused until ``apply_limit``.
             self._pressure.arrived(None, remainder.left, remainder.left * remainder.credit_bytes, remainder.priority)
@@ -167,13 +162,13 @@ class Backlog:
 
     def take(self) -> Batch:
         """Take the next batch, which keeps its credit, and counts against the limit until ``stop_counting``."""
-        batch = self._queue.take()
+        batch = self.batches.take()
         self._node_index.remove(batch)
         return batch
 
     def discard(self, batch: Batch) -> None:
         """Like ``take``, for any batch that waits."""
-        self._queue.discard(batch.priority, batch)
+        self.batches.discard(batch.priority, batch)
         self._node_index.remove(batch)
 
     def take_last(self, batch: Batch, count: int) -> list[ReceivedMessage]:
@@ -186,16 +181,16 @@ class Backlog:
 
     def oldest_of(self, credit_window: CreditWindow) -> Batch | None:
         """The oldest batch of the lowest priority among those that use this window."""
-        batches = self._queue.lowest_first(newest=False)
+        batches = self.batches.lowest_first(newest=False)
         return next((batch for batch in batches if batch.credit_window is credit_window), None)
 
     def first(self) -> Batch:
         """The next batch, which stays in the backlog."""
-        return self._queue.next()
+        return self.batches.next()
 
     def remove(self, batch: Batch) -> None:
         """Remove an empty batch, which is the first of its priority."""
-        self._node_index.remove(self._queue.take_from(batch.priority))
+        self._node_index.remove(self.batches.take_from(batch.priority))
 
     def take_message(self, batch: Batch, keeps_credit: bool = False) -> None:
         """Account for one message that was taken from the first batch. This is ``release``, inlined for speed.
@@ -238,7 +233,7 @@ class Backlog:
 
     def drop_unwanted(self, now: float) -> None:
         """Drop the batches that have expired, or whose requests nobody waits for. Durable messages stay."""
-        candidates = (batch for batch in self._queue if batch.deadline is not None or batch.reply_to is not None)
+        candidates = (batch for batch in self.batches if batch.deadline is not None or batch.reply_to is not None)
         unwanted = [batch for batch in candidates if not batch.is_durable and batch.is_unwanted(now)]
         for batch in unwanted:
             count = batch.left
@@ -267,7 +262,7 @@ class Backlog:
         The messages of a batch share their sender and topic, so the first decides for all. Batches of retained
         messages are the exception, and are judged message by message.
         """
-        for batch in [batch for batch in self._queue if not batch.is_durable]:
+        for batch in [batch for batch in self.batches if not batch.is_durable]:
             messages = list(batch.messages)
             batch.messages = iter(messages)
             if messages and messages[0].retained:
@@ -297,9 +292,9 @@ class Backlog:
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
         self._apply_allowances(self._pressure.free())
-        for batch in self._queue:
+        for batch in self.batches:
             self._node_index.remove(batch)
-        return self._queue.clear()
+        return self.batches.clear()
 
     # -- a full mailbox ------------------------------------------------------------------------------------------------
 
@@ -316,14 +311,14 @@ class Backlog:
 
     def _buffer_messages_of(self, outbox: Outbox) -> None:
         """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
-        for batch in self._queue:
+        for batch in self.batches:
             is_from_sender = batch.origin is not None and batch.origin.outbox is outbox
             if is_from_sender and not batch.is_durable and not batch.is_buffered:
                 self._buffered_bytes.buffer_batch(batch)
 
     def buffer_link_credit(self) -> None:
         """Buffer the messages that have kept a link's credit, which the node's other agents need."""
-        for batch in self._queue:
+        for batch in self.batches:
             if batch.uses_link_credit and not batch.is_buffered:
                 self._buffered_bytes.buffer_batch(batch)
 
@@ -355,29 +350,7 @@ class Backlog:
     def _batch_to_drop(self) -> Batch:
         """The batch to drop from: the oldest or the newest of the lowest priority."""
         newest = self._overflow is not DROP_OLDEST
-        return next(batch for batch in self._queue.lowest_first(newest=newest) if not batch.is_durable)
-
-
-class StartQuota:
-    """How many waiting messages of a mailbox may get a handler in one tick of the event loop.
-
-    The longer the ticks take, the larger the quota. With a fixed number, a busy event loop would starve the mailbox.
-    """
-
-    __slots__ = ("_mean_tick_s", "per_tick", "task_reuses")
-
-    def __init__(self) -> None:
-        self.per_tick = STARTS_PER_TICK
-        self.task_reuses = 0  # Existing tasks have taken this many messages since ``begin_tick``.
-        self._mean_tick_s = 0.0
-
-    def begin_tick(self, tick_s: float) -> int:
-        """Adapt to the last tick's duration. Returns what existing tasks have left of the quota, possibly below 0."""
-        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
-        self.per_tick = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
-        left = self.per_tick - self.task_reuses
-        self.task_reuses = 0
-        return left
+        return next(batch for batch in self.batches.lowest_first(newest=newest) if not batch.is_durable)
 
 
 class MailboxLimits:

@@ -1,6 +1,6 @@
 """Runs handlers, and sends what they return or raise to the requester.
 
-A *handler* is the user's function that an agent calls for each message. ``Mailbox`` makes those calls, with the help of
+A *handler* is the user's function that an agent calls for each message. ``HandlerRunner`` makes those calls, with
 the four parts of this module:
 
 1. Functions that inspect a handler, its result and its exceptions.
@@ -674,7 +674,7 @@ class FailureReporter:
         self._agent_id = agent_id
         self._handler = handler
         self._is_resumable = is_resumable(handler)
-        self._failures = failures
+        self.failures = failures
         self._answers = answers
         self._statistics = statistics
         self._losses = losses
@@ -699,7 +699,7 @@ class FailureReporter:
         if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
             logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)
             return
-        self._failures.raised(*describe_error(error))
+        self.failures.raised(*describe_error(error))
         if isinstance(error, HandledElsewhere):
             # The handler ran in another process, such as a browser, so there is no useful traceback.
             logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
@@ -720,7 +720,7 @@ class FailureReporter:
         if batch.reply_to is None:
             text = "the node shut down while the handler was running"
             self._record_loss(LossCause.AGENT_CLOSED, [message], text, warns=not batch.is_durable)
-        self._failures.count_abandoned(message._deadline)
+        self.failures.count_abandoned(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
     def prepare_or_reject(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
@@ -732,7 +732,7 @@ class FailureReporter:
         if deadline is not None and now > deadline:
             # A request that is no longer wanted was already counted when it was cancelled.
             new_timeouts = 1 if batch.is_wanted(message) else 0
-            self._failures.count_abandoned(deadline, new_timeouts)
+            self.failures.count_abandoned(deadline, new_timeouts)
             self._record_loss(
                 LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
             )
@@ -759,7 +759,7 @@ class FailureReporter:
         if left:
             messages = list(batch.messages)
             if batch.reply_to is not None:
-                self._failures.count_abandoned(batch.deadline, sum(map(batch.is_wanted, messages)))
+                self.failures.count_abandoned(batch.deadline, sum(map(batch.is_wanted, messages)))
             text = "the message's TTL expired in the agent's mailbox"
             self._record_loss(LossCause.EXPIRED, messages, text, warns=batch.reply_to is None)
         return left

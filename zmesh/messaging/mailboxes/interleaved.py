@@ -11,14 +11,18 @@ one batch and one coroutine until a handler suspends. The order of messages is t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import asyncio
+import inspect
+from collections.abc import Callable, Container, Iterator
 from itertools import count, repeat
-from typing import Final
+from typing import Any, Final
 
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
-from zmesh.messaging.mailboxes.handlers import HandlerOwner
-from zmesh.messaging.mailboxes.mailbox import InterleavedCall, Mailbox
+from zmesh.messaging.mailboxes.handlers import HandlerOwner, RunningHandler
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.outcomes import QUERY
 from zmesh.messaging.mailboxes.table import Mailboxes
+from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
 from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES, message_ids
@@ -26,13 +30,25 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # If the started coroutines handle fewer messages than this on average, the general path is faster.
 MIN_MESSAGES_PER_START: Final = 3
-# ``Mailbox.run_interleaved`` replaces this by the receiver's id before it calls each handler.
+# ``_run_interleaved`` replaces this by the receiver's id before it calls each handler.
 NO_AGENT_YET: Final = 0
 # Interleaved messages never expire.
 NO_TTL: Final = 0
 
 # The general path has the same parameters and result as ``InterleavedDelivery.deliver``.
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
+
+
+class InterleavedCall(RunningHandler, kw_only=True):
+    """The state that ``_run_interleaved`` shares with its caller. ``message`` is the current message.
+
+    ``batch`` contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
+    """
+
+    owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
+    mailbox: Mailbox | None = None  # This mailbox's handler was called last.
+    check_at: float = 0.0  # See ``Turns``.
+    needs_general_path: bool = False  # No handler was called for ``message``, so the caller must deliver it.
 
 
 class InterleavedDelivery:
@@ -104,7 +120,7 @@ class InterleavedDelivery:
             )
             owner = HandlerOwner(starter.node, agent_id=NO_AGENT_YET)
             call = InterleavedCall(reply_to=None, batch=accounting, owner=owner)
-            handling = Mailbox.run_interleaved(messages, call, mailboxes, mailboxes.handlers, runtime.access.admitted)
+            handling = _run_interleaved(messages, call, mailboxes, runtime)
             call.task = starter.step(handling, starter.new_context(owner))
 
             # The coroutine has ended or suspended. ``call`` says at which message, and why.
@@ -115,7 +131,7 @@ class InterleavedDelivery:
                 unfinished_count += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
             elif call.task is not None and call.mailbox is not None:
                 # The message's handler has suspended, so its mailbox tracks it from now on.
-                unfinished_count += call.mailbox.track_interleaved(call)
+                unfinished_count += _track_suspended(call.mailbox, call)
 
         # The remaining messages take the general path, as one record group per run with the same address.
         if delivered_count == len(record_group.payloads):
@@ -123,6 +139,96 @@ class InterleavedDelivery:
         for run, index in split_interleaved(record_group, delivered_count):
             unfinished_count += self._general_path(outbox, run, first + index, timestamp, credit_bytes, credit_window)
         return unfinished_count
+
+
+async def _run_interleaved(  # noqa: C901  # A call would slow every message.
+    messages: Iterator[ReceivedMessage],
+    call: InterleavedCall,
+    mailboxes: Mailboxes,
+    runtime: NodeRuntime,
+) -> None:
+    """Handle messages for different agents. For speed, this inlines ``Mailbox.deliver`` and the one-way loop.
+
+    If a handler suspends, the caller must call ``_track_suspended``. The coroutine also stops early if:
+
+    - A call was slow, so its mailbox must wait for its turn.
+    - A message cannot be handled at once. This sets ``call.needs_general_path``.
+    - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
+      same task, so the change would affect them too.
+    """
+    handlers = mailboxes.handlers
+    statistics = runtime.statistics
+    # The policy is known to allow these (node, sender, receiver) triples.
+    admitted: Container[object] = runtime.access.admitted
+    batch = call.batch
+    node_id = batch.origin and batch.origin.node_id
+    task, context = handlers.starter.current
+    find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
+    initial_context = context.copy()
+    clock = handlers.clock
+    call.check_at = clock() + CHECK_INTERVAL_S
+    for message in messages:
+        call.message = message
+        mailbox = find_mailbox(message.to_agent)
+        if mailbox is None or mailbox.runner.handler is None:
+            call.needs_general_path = True
+            return
+        runner = mailbox.runner
+        calls = runner.calls
+        handler = mailbox.runner.handler
+        is_busy = mailbox.backlog.batches.length or calls.is_saturated or mailbox.backlog.held_senders
+        if is_busy or mailbox.turns.calls_to_watch or (node_id, message.from_agent, message.to_agent) not in admitted:
+            call.needs_general_path = True
+            return
+        mailbox.delivered += 1
+        statistics.messages_delivered += 1
+        calls.starting_batch = batch
+        call.mailbox = mailbox
+        handlers.last_started_agent = call.owner.agent_id = mailbox.agent_id
+        batch.first = message._number
+        batch.end = message._number + 1
+        try:
+            result = handler(message)
+            if runner.always_awaitable or (result is not None and inspect.isawaitable(result)):
+                result = await result  # type: ignore[misc]  # awaitable, as just seen
+            if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                runner.outcomes.discard_result(message, result)
+        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+            runner.outcomes.report_interruption(batch, message, error, call)
+        except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+            runner.outcomes.report_exception(batch, message, error, call)
+        if call.task is not None:
+            if mailbox.backlog:
+                del task  # A further reference would prevent the reuse of the task.
+                batch = await runner.task_reuse.handle_backlog(handler, batch, call)
+            calls.finish(batch, call)
+            return
+        calls.starting_batch = None
+        if clock() > call.check_at and _was_slow(mailbox, call):
+            return
+        # This hot path inlines ``is_unchanged``.
+        try:
+            if context != initial_context or task.cancelling():
+                return
+        except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
+            return
+
+
+def _track_suspended(mailbox: Mailbox, call: InterleavedCall) -> int:
+    """Track a handler that has suspended in ``_run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
+    mailbox.calls.starting_batch = None
+    call.task.get_coro().run_step = mailbox.turns.run_step  # type: ignore[union-attr]  # It is a ``_TaskBody``.
+    _was_slow(mailbox, call)
+    return mailbox.calls.track(call.batch, call)
+
+
+def _was_slow(mailbox: Mailbox, call: InterleavedCall) -> bool:
+    """Call ``Turns.check`` with the time that the mailboxes of ``_run_interleaved`` share."""
+    turns = mailbox.turns
+    turns.check_at = call.check_at
+    was_slow = turns.check()
+    call.check_at = turns.check_at
+    return was_slow
 
 
 def _messages(

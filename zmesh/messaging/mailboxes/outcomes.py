@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Final
 
@@ -9,6 +10,7 @@ from zmesh.base.model import AgentMessage, MessageType
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.calls import HandlerCalls
 from zmesh.messaging.mailboxes.handlers import (
     EagerStarter,
     FailureReporter,
@@ -36,12 +38,14 @@ class HandlerOutcomes:
         agent_id: int,
         handler: Handler | None,
         starter: EagerStarter,
+        calls: HandlerCalls,
         reporter: FailureReporter,
         statistics: Counters,
     ) -> None:
         self._agent_id = agent_id
         self._handler = handler
         self._starter = starter
+        self._calls = calls
         self._reporter = reporter
         self._statistics = statistics
         self._has_dropped_answer = False
@@ -63,16 +67,16 @@ class HandlerOutcomes:
             advice = "its sender must use request() to get it"
             logger.warning("the answer of agent %d to a one-way QUERY is dropped: %s", self._agent_id, advice)
 
-    def was_cancelled(self, work: RunningHandler) -> bool:
+    def was_cancelled(self, call: RunningHandler) -> bool:
         """Whether zmesh has cancelled the handler, because its request was given up or the node shuts down."""
         # Only a handler that has suspended has a task, and can be cancelled.
-        return work.task is not None and (work.is_cancelled_by_zmesh or self._starter.is_closing)
+        return call.task is not None and (call.is_cancelled_by_zmesh or self._starter.is_closing)
 
     def report_exception(
-        self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler
+        self, batch: Batch, message: ReceivedMessage, error: BaseException, call: RunningHandler
     ) -> None:
         """Report a handler's exception. An exception after a cancellation is logged, but not sent to the requester."""
-        if not self.was_cancelled(work):
+        if not self.was_cancelled(call):
             self._reporter.report_failure(batch, message, error)
         else:
             logger.error(
@@ -81,6 +85,27 @@ class HandlerOutcomes:
                 for_log(message),
                 exc_info=error,
             )
-            self._reporter.report_cancellation(batch, message, work)
+            self._reporter.report_cancellation(batch, message, call)
         # The traceback would otherwise keep the handler's local variables in memory.
         release_locals(error)
+
+    def report_interruption(
+        self, batch: Batch, message: ReceivedMessage, error: BaseException, call: RunningHandler
+    ) -> None:
+        """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler.
+
+        Re-raises the error, except for the ``CancelledError`` of a handler that never suspended: its batch continues.
+        """
+        if isinstance(error, GeneratorExit):  # The event loop has ended, so nothing can be sent.
+            raise error
+        if self.was_cancelled(call) and isinstance(error, asyncio.CancelledError):
+            self._reporter.report_cancellation(batch, message, call)
+        else:
+            self._reporter.report_failure(batch, message, error)
+        # Free the local variables in the traceback, but only in the next tick, when the handler's task has ended.
+        self._starter.call_soon(release_locals, error)
+        if call.task is not None:
+            self._calls.finish(batch, call)
+            raise error
+        if not isinstance(error, asyncio.CancelledError):
+            raise error

@@ -1,7 +1,7 @@
 """The waiting messages that a handler's thread may take without returning to the event loop.
 
 A blocking handler runs in a thread, and a round trip to the event loop for each message would be slow. The mailbox
-therefore offers that thread the next messages of its backlog in advance (see ``Mailbox.batch_handler``). Later, it
+therefore offers that thread the next messages of its backlog in advance (see ``TaskReuse.batch_handler``). Later, it
 *withdraws* the offer, and removes from the backlog as many messages as the thread has taken.
 """
 

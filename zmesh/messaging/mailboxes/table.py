@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
@@ -19,9 +19,7 @@ from zmesh.messaging.mailboxes.handlers import (
     Handler,
     HandlerOwner,
 )
-from zmesh.messaging.mailboxes.mailbox import (
-    Mailbox,
-)
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.request_control import RequestControl
 from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.mailboxes.turns import TurnScheduler
@@ -38,6 +36,8 @@ RECHECK_POLICY_S: Final = 0.25
 FINISH_POLL_S: Final = 0.002
 # The event loop counts as blocked if such a check takes this long.
 BLOCKED_S: Final = 0.01
+# When its agent closes, a handler that blocks the event loop continues its backlog for this long.
+BACKLOG_S: Final = 5.0
 SWEEP_INTERVAL_S: Final = 0.1
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
@@ -77,21 +77,10 @@ class Mailboxes(dict[int, Mailbox]):
         *,
         takes_views: bool = False,
     ) -> Mailbox:
-        runtime = self._runtime
-        runtime.timers.wake()
-        mailbox = self[agent_id] = Mailbox(
-            agent_id,
-            handler,
-            self.handlers,
-            runtime.statistics,
-            runtime.losses,
-            concurrency,
-            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
-            runtime.clock,
-            runtime.tracing,
-            runtime.max_message_bytes,
-            takes_views=takes_views,
-        )
+        self._runtime.timers.wake()
+        limits = MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight)
+        mailbox = Mailbox(agent_id, handler, concurrency, limits, self._runtime, self.handlers, takes_views=takes_views)
+        self[agent_id] = mailbox
         return mailbox
 
     def is_any_served(self, leaving: asyncio.Task[Any] | None) -> bool:
@@ -101,6 +90,20 @@ class Mailboxes(dict[int, Mailbox]):
     def current_rounds(self) -> dict[Mailbox, int]:
         """Return where the round of each blocking handler ends, for ``finish_rounds``."""
         return {mailbox: mailbox.current_round_end() for mailbox in self.values() if mailbox.turns.is_held}
+
+    async def finish_backlogs(self, mailboxes: Iterable[Mailbox], began_at: float) -> None:
+        """Let the handlers that block the event loop continue their backlogs, until ``BACKLOG_S`` after ``began_at``.
+
+        Had they not taken turns with the event loop, they would have handled those messages before the caller could
+        run. Messages that arrive later are not waited for. A mailbox that runs out of time is paused.
+        """
+        ends = {mailbox: mailbox.delivered for mailbox in mailboxes if mailbox.is_waiting_for_turn}
+        while behind := [mailbox for mailbox, end in ends.items() if _is_blocked_before(mailbox, end)]:
+            if self._runtime.clock() >= began_at + BACKLOG_S:
+                for mailbox in behind:
+                    mailbox.pause()
+                return
+            await asyncio.sleep(FINISH_POLL_S)
 
     async def finish_rounds(self, ends: dict[Mailbox, int]) -> None:
         """Wait until the handlers that block have begun that many messages.
@@ -332,6 +335,11 @@ class _PolicyPass:
 def _has_started(mailbox: Mailbox, count: int) -> bool:
     """Whether the first ``count`` messages of a mailbox have left its backlog, or never will."""
     return mailbox.is_paused or mailbox.delivered - mailbox.queued >= count
+
+
+def _is_blocked_before(mailbox: Mailbox, count: int) -> bool:
+    """Whether one of the first ``count`` messages of a mailbox waits only because its handler blocks."""
+    return mailbox.is_waiting_for_turn and not _has_started(mailbox, count)
 
 
 async def _wait_until(condition: Callable[[], bool]) -> None:

@@ -71,7 +71,7 @@ class CyclicSender:
 
     def _unfinished_bytes(self, mailbox: Mailbox) -> int:
         """Estimate the memory of an agent's unfinished messages, including those that are not delivered yet."""
-        size = mailbox.backlog.queued_bytes + mailbox.running_bytes + self._local_outbox.pending_bytes
+        size = mailbox.backlog.queued_bytes + mailbox.calls.running_bytes + self._local_outbox.pending_bytes
         message_count = mailbox.backlog.load + self._local_outbox.unacknowledged
         return size + message_count * MESSAGE_OVERHEAD_BYTES
 

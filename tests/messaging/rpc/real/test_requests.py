@@ -237,7 +237,7 @@ async def raises_after_it_waited(message: zmesh.AgentMessage) -> NoReturn:
 @pytest.mark.parametrize("handler", [raises_at_once, raises_before_it_waits, raises_after_it_waited])
 @in_loop
 async def test_what_a_handler_raises_reaches_the_requester_and_the_node_continues(
-    home: Path, loop: str, handler: zmesh.messaging.mailboxes.mailbox.Handler
+    home: Path, loop: str, handler: zmesh.messaging.mailboxes.handlers.Handler
 ) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
@@ -276,7 +276,7 @@ async def answers_with_a_text(message: zmesh.AgentMessage) -> str:
 )
 @in_loop
 async def test_the_log_of_a_node_shows_where_its_handler_has_failed(
-    home: Path, handler: zmesh.messaging.mailboxes.mailbox.Handler, line: str, caplog: pytest.LogCaptureFixture
+    home: Path, handler: zmesh.messaging.mailboxes.handlers.Handler, line: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.ERROR)
     async with zmesh.AgentNetwork(config(home, "a")) as network:
