@@ -144,7 +144,6 @@ class AgentManager:
     def before_leave(self, node_id: str) -> None:
         """Prepare for the removal of a node that has left the mesh."""
         self.held.before_leave(node_id)
-        self._mailboxes.handlers.turn_scheduler.other_inputs += 1
 
     # -- agents --------------------------------------------------------------------------------------------------------
 
@@ -215,7 +214,7 @@ class AgentManager:
         task = asyncio.current_task()
         is_interrupted = task is not None and task.cancelling()
         if mailbox is not None and not is_interrupted and mailbox is not self._mailboxes.of_current_handler():
-            await self._mailboxes.finish_rounds({mailbox: mailbox.current_round_end()})
+            await self._mailboxes.finish_backlogs([mailbox], mailbox.clock())
             if mailbox.closed:
                 return
         agent = self.agents.by_id.pop(agent_id, None)

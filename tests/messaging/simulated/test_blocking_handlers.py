@@ -445,62 +445,32 @@ async def test_a_subscriber_that_blocks_and_then_hangs_stops_no_other_agent_of_i
 @directed
 async def test_messages_that_wait_only_for_their_turn_are_handled_before_a_stop(mesh, ending, is_local):
     robot = await Robot(mesh).start(is_local=is_local)
-    robot.send(*moves(30))
+    robot.send(*moves(24))
     await asyncio.sleep(0.1)
     await (robot.node.leave() if ending == "leave" else robot.node.call(robot.agent.close))
-    assert robot.payloads == moves(30)
+    assert robot.payloads == moves(24)
 
 
-@pytest.mark.parametrize("after_s", [0.5, 5.0, 20.0])
+@pytest.mark.parametrize("call_s", [0.02, 0.2, 1.0])
 @pytest.mark.parametrize("ending", ["leave", "close"])
 @directed
-async def test_a_stop_finishes_at_most_32_frames_of_a_long_backlog(mesh, ending, after_s):
-    robot = await Robot(mesh).start()
-    for number, payload in enumerate(moves(300)):
-        robot.send(payload, after_s=number * 0.01)
-    await asyncio.sleep(after_s)
-    before = len(robot.calls)
+async def test_a_blocking_handler_continues_its_backlog_for_five_seconds_of_a_stop(mesh, ending, call_s):
+    robot = await Robot(mesh, call_s).start()
+    robot.send(*moves(400))
+    await asyncio.sleep(0.5)
+    began_at = mesh.now
     await (robot.node.leave() if ending == "leave" else robot.node.call(robot.agent.close))
-    # A leaving node also gives the messages that were on their way 2 s.
-    assert len(robot.calls) - before <= 32 + (2 if ending == "close" else 12)
+    _, last_call_at = robot.calls[-1]
+    assert 5 - call_s <= last_call_at - began_at <= 5 + 2 * call_s
 
 
-@pytest.mark.parametrize("signal", ["urgent message", "other agent", "reply", "departure"])
 @directed
-async def test_a_stop_finishes_all_that_its_cause_has_overtaken(mesh, signal):
+async def test_closing_an_agent_does_not_wait_for_later_messages(mesh):
     robot = await Robot(mesh).start()
-    other = await robot.node.agent(3)
-    await asyncio.gather(*(robot.send(move, after_s=number * 0.01) for number, move in enumerate(moves(200))))
-    if signal == "urgent message":
-        await robot.calls_before_stop(0.0)
-    elif signal == "other agent":
-        robot.send("done", to=(3,))
-        await robot.node.call(anext, other)
-    elif signal == "reply":
-        await robot.node.call(other.request, 1, b"done?")
-    else:
-        await robot.desk.leave()
-        await mesh.until(lambda: robot.node.network.registry.agent(1) is None, 5)
-    assert len(robot.calls) < 50
-    await robot.node.leave()
-    assert [payload for payload in robot.payloads if payload != "stop"] == moves(200)
-
-
-@pytest.mark.parametrize("kind", ["direct", "group"])
-@directed
-async def test_a_stop_finishes_all_that_the_program_has_sent_itself(mesh, kind):
-    robot = await Robot(mesh).start(is_local=True)
-
-    async def send_and_close():
-        for payload in moves(100):
-            await (robot.sender.send(ARM, payload.encode()) if kind == "direct" else publish(payload.encode()))
-            await asyncio.sleep(0)
-        await asyncio.sleep(0.1)
-        await robot.agent.close()
-
-    publish = partial(robot.sender.publish, "arms")
-    await robot.node.call(send_and_close)
-    assert robot.payloads == moves(100)
+    robot.stream(100)
+    await asyncio.sleep(0.5)
+    await robot.node.call(robot.agent.close)
+    assert 10 <= len(robot.calls) <= 15
 
 
 @directed

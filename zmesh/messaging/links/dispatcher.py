@@ -87,7 +87,6 @@ class RecordDispatcher:
         self._runtime = runtime
         self._clock = runtime.clock
         self.mailboxes = mailboxes
-        self._turn_scheduler = mailboxes.handlers.turn_scheduler
         self.requests = requests
         self.full_mailboxes = FullMailboxes(runtime.timers)
         # Each callback is called as ``callback(node_id, error, below)`` when a session is lost. It should fail the
@@ -138,7 +137,6 @@ class RecordDispatcher:
                     return waiting
             return self._deliver_to_agent(outbox, record_group, first, timestamp, credit_bytes, credit_window)
 
-        self._turn_scheduler.other_inputs += 1
         if kind in ANSWER_KINDS:
             self.requests.deliver(outbox, record_group, first, timestamp)
             return 0

@@ -7,7 +7,6 @@ window, until it is finished. A handler has *suspended* once it really waits in 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
 from typing import Final
 
 from zmesh.base.model import Overflow
@@ -18,7 +17,7 @@ from zmesh.messaging.mailboxes.handlers import AgentFailures, FailureReporter, H
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.runner import HandlerRunner
 from zmesh.messaging.mailboxes.running import RunningHandlers
-from zmesh.messaging.mailboxes.turns import ROUND_BATCHES, Turns
+from zmesh.messaging.mailboxes.turns import Turns
 from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.protocol.backpressure import NORMAL
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -98,10 +97,6 @@ class Mailbox:
             handlers.turn_scheduler,
             has_handler=handler is not None,
         )
-        # The current round ends when this many messages have left the mailbox. Local messages always belong to it.
-        self.round_end = 0
-        self._other_inputs = 0
-        self._turn_scheduler = handlers.turn_scheduler
 
     @property
     def has_handler(self) -> bool:
@@ -189,8 +184,6 @@ class Mailbox:
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
             holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
-            if is_held and (batch.priority != NORMAL or (batch.origin is not None and not batch.uses_link_credit)):
-                self.round_end = self.delivered
             self.reader.wake()
         else:
             count = batch.left
@@ -213,7 +206,6 @@ class Mailbox:
     def _take_turn(self) -> None:
         """Continue with the backlog, now that the messages that arrived during a slow call are in it."""
         self.calls.stalled_since = None
-        self.current_round_end()
         if self.drops and self.turns.is_blocking:
             self.backlog.drop_excess()
         if not self.runner.schedule.is_scheduled:
@@ -223,17 +215,6 @@ class Mailbox:
         self.backlog.notify_ready()
         if self.calls.load_observer is not None:
             self.calls.load_observer.handler_ended()
-
-    def current_round_end(self) -> int:
-        """Return ``round_end``, after beginning the next round if the last one is over."""
-        started = self.delivered - self.backlog.load
-        other_inputs = self._turn_scheduler.other_inputs + self._statistics.messages_delivered - self.delivered
-        if other_inputs != self._other_inputs:
-            self._other_inputs = other_inputs
-            self.round_end = self.delivered
-        elif started >= self.round_end:
-            self.round_end = started + sum(batch.left for batch in islice(self.backlog, ROUND_BATCHES))
-        return self.round_end
 
     def _is_limit_relaxed(self) -> bool:
         """Whether messages may exceed the mailbox's limit, because they wait only for its next turn.

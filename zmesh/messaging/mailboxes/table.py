@@ -87,10 +87,6 @@ class Mailboxes(dict[int, Mailbox]):
         """Whether any agent has a handler, or is read by another task than ``leaving``."""
         return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
 
-    def current_rounds(self) -> dict[Mailbox, int]:
-        """Return where the round of each blocking handler ends, for ``finish_rounds``."""
-        return {mailbox: mailbox.current_round_end() for mailbox in self.values() if mailbox.turns.is_held}
-
     async def finish_backlogs(self, mailboxes: Iterable[Mailbox], began_at: float) -> None:
         """Let the handlers that block the event loop continue their backlogs, until ``BACKLOG_S`` after ``began_at``.
 
@@ -105,14 +101,10 @@ class Mailboxes(dict[int, Mailbox]):
                 return
             await asyncio.sleep(FINISH_POLL_S)
 
-    async def finish_rounds(self, ends: dict[Mailbox, int]) -> None:
-        """Wait until the handlers that block have begun that many messages.
-
-        Had they not taken turns, they would have handled those before the caller could run.
-        """
-        await _wait_until(
-            lambda: all(not each.is_waiting_for_turn or _has_started(each, count) for each, count in ends.items())
-        )
+    async def wait_for_turns(self, mailbox: Mailbox) -> None:
+        """Wait until a handler that blocks the event loop has begun the messages that are in its backlog now."""
+        end = mailbox.delivered
+        await _wait_until(lambda: not _is_blocked_before(mailbox, end))
 
     async def pause_once_blocked(self, limit_s: float) -> None:
         """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break."""

@@ -3,9 +3,6 @@
 A handler is called while its frame is read. If it blocks, later messages collect in the socket, which knows no TTL,
 priority or overflow. So after each slow call, the mailbox is *held*: it starts no handler, and queues what arrives.
 Once the event loop has read the sockets, the mailbox gets its next *turn*, which lasts until a call is slow again.
-
-A *round* is what a handler would get without a pause if it took no turns. Closing its agent finishes only that much.
-Once anything has overtaken the backlog, the round has all of it, because the program may end in response to that.
 """
 
 from __future__ import annotations
@@ -35,8 +32,6 @@ RECENT_CALLS: Final = 16
 QUIET_TICKS: Final = 4
 # If a handler blocks after an ``await``, the next call waits at most this long for it to do so.
 MAX_START_GAP_S: Final = 0.05
-# A socket's reader handles this many frames in one callback.
-ROUND_BATCHES: Final = 32
 # A simulated node gets its input only when time passes.
 SIMULATED_TICK_S: Final = 1e-6
 
@@ -62,8 +57,6 @@ class TurnScheduler:
         self._tick_s = SIMULATED_TICK_S if getattr(loop, "is_simulated", False) else 0.0
         # ``_tick`` is scheduled whenever this ordered set is not empty.
         self.waiting: dict[Turns, None] = {}
-        # This counts what the node has received apart from messages: replies, other records, and departures.
-        self.other_inputs = 0
         # If the event loop has not run its timers by this time, ``send_notice`` must tell the publishers that this node
         # is only busy. ``BusyNotices`` sets the function, and the time is infinite until a published frame arrives.
         self.notice_due_at = inf

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from math import inf
+from typing import Final
 
 from msgspec import Struct
 
@@ -20,10 +21,12 @@ from zmesh.messaging.groups.peer_subscription import TopicFeed
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
-from zmesh.messaging.mailboxes.turns import ROUND_BATCHES
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.topic_subscriber import POSITION_WINDOW_DIVISOR
 from zmesh.messaging.runtime import NodeRuntime
+
+# A node that does not read ahead reports its position after one callback of its socket, which reads this many frames.
+REPORT_BATCHES: Final = 32
 
 
 class _UnreadBatch(Struct, eq=False):
@@ -101,7 +104,7 @@ class ReadAhead:
             backlog.unreported_bytes += batches.popleft().size
 
         is_due = (
-            backlog.unreported_batches >= ROUND_BATCHES
+            backlog.unreported_batches >= REPORT_BATCHES
             or backlog.unreported_bytes >= self._runtime.window_bytes // POSITION_WINDOW_DIVISOR
         )
         if not batches and self._backlogs.get(feed) is backlog:
