@@ -47,8 +47,8 @@ class MemberEventHandler:
     """Turns the notices of the control plane into changes of the registry, the links and the subscriptions.
 
     The membership protocol runs in the control thread, which only calls ``notify``. Everything else runs on the event
-    loop. A node that joins gets a link. For a node that dies, open requests fail at once, its session is kept for
-    ``resume_window_s`` in case it returns, and it is forgotten ``forget_after_s`` later.
+    loop. A node that joins gets a link. For a node that dies, open requests fail at once. Its session is kept for
+    ``resume_window_s``, unless its process is known to have ended, and it is forgotten ``forget_after_s`` later.
     """
 
     def __init__(
@@ -148,8 +148,7 @@ class MemberEventHandler:
         """Update the registry, the link and the subscriptions of a peer whose membership state has changed."""
         event = notice.event
         record = notice.event.record
-        self._agent_manager.held.before_record(record)
-        if event.kind is MemberEventKind.LEFT:
+        if event.kind is MemberEventKind.LEFT or event.has_ended:
             self._agent_manager.before_leave(record.node_id)
         if record.incarnation < self._registry.incarnation_of(record.node_id):
             # The node restarted with its clock set back, so its new sessions would look older than the ones we
@@ -170,9 +169,11 @@ class MemberEventHandler:
             pass  # The node keeps its link and its groups until it is declared dead.
         elif event.kind is MemberEventKind.DIED:
             self._detach(notice, may_return=not event.has_ended)
-            self._links.dead[record.node_id] = event.has_ended
+            self._links.dead.add(record.node_id)
             self._end_requests(record.node_id)
             self._agent_manager.queues.sender.node_died(record.node_id)
+            if self._agent_manager.homes.has_ended(record.node_id):
+                self._links.close(record.node_id, f"the process of node {record.node_id} has ended")
             self._give_up_unless_resumed(record)
         elif event.kind is MemberEventKind.LEFT:
             self._detach(notice, may_return=False)
@@ -269,7 +270,7 @@ class MemberEventHandler:
     def _give_up(self, node_id: str, reason: str) -> None:
         """Stop waiting for a node to return: close its link and drop its agents. It stays listed until ``_forget``."""
         self._close_link(node_id, reason)
-        self._links.dead.pop(node_id, None)
+        self._links.dead.discard(node_id)
         self._registry.forget_agents(node_id)
         self._agent_manager.homes.forget_node(node_id)
         self._agent_manager.forget_routes()

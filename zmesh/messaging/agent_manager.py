@@ -22,7 +22,6 @@ from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.held_messages import HeldMessages
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Handler
@@ -34,6 +33,7 @@ from zmesh.messaging.routes.appender import MessageAppender
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.homes import AgentHomes
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
+from zmesh.messaging.routes.reassignment import Reassigner
 from zmesh.messaging.routes.router import RouteInfo, Router
 from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import MailboxSlots, SlotServer
@@ -110,9 +110,7 @@ class AgentManager:
         self.homes = AgentHomes(plane, registry, self.agents.by_id, peers.expected_records)
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
         self._matcher = matcher = AddressMatcher(runtime, registry)
-        self.held = HeldMessages(
-            plane, registry, self.router, matcher, resume_window_s, self.homes.outbox_to, appender.wait_and_append
-        )
+        self.reassigner = Reassigner(plane, self.router, appender)
         self.recipients = Recipients(
             plane, registry, self.router, matcher, self.groups, durable, directory, self.agents.by_id, member_absence_s
         )
@@ -127,7 +125,6 @@ class AgentManager:
             appender=appender,
             cyclic_sender=cyclic_sender,
             slot_requester=self.slot_requester,
-            held=self.held,
             groups=self.groups,
             durable=durable,
             recipients=self.recipients,
@@ -142,8 +139,8 @@ class AgentManager:
         runtime.access.on_sender.append(self.homes.remember_sender)
 
     def before_leave(self, node_id: str) -> None:
-        """Prepare for the removal of a node that has left the mesh."""
-        self.held.before_leave(node_id)
+        """Prepare for the removal of a node that has left the mesh, or whose process has ended."""
+        self.reassigner.take_unsent(node_id)
 
     # -- agents --------------------------------------------------------------------------------------------------------
 
@@ -279,7 +276,6 @@ class AgentManager:
         self.sender.clear_route_caches()
         if self.homes.unlisted:
             self.homes.forget_listed()
-        self.held.mesh_changed()
         self.router.mesh_changed()
         self.queues.sender.templates.clear()
         self.recipients.forget_plans()
@@ -299,7 +295,6 @@ class AgentManager:
         self.agents.has_left = True
         self.sender.close()
         self._announcer.close()
-        self.held.close(error)
         self.forget_routes()
         for mailbox in self._mailboxes.values():
             mailbox.close()

@@ -27,7 +27,6 @@ from msgspec.structs import replace
 from zmesh.base.limits import (
     ATTACHMENT_BYTES,
     INLINE_BYTES,
-    LAST_CHUNK_BYTES,
     MAX_NUMBER,
     MESSAGE_ID_BYTES,
     RECORD_OVERHEAD_BYTES,
@@ -41,7 +40,6 @@ from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.held_messages import HeldMessages
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import Answer, is_streamed, joined_items
 from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
@@ -94,7 +92,6 @@ class MessageSender:
         appender: MessageAppender,
         cyclic_sender: CyclicSender,
         slot_requester: SlotRequester,
-        held: HeldMessages,
         groups: Groups,
         durable: DurableMessages,
         recipients: Recipients,
@@ -120,7 +117,6 @@ class MessageSender:
         self._appender = appender
         self._cyclic_sender = cyclic_sender
         self._slot_requester = slot_requester
-        self._held = held
         self._groups = groups
         self._durable = durable
         self._recipients = recipients
@@ -244,28 +240,18 @@ class MessageSender:
             return await self._send_by_capability(
                 agent.agent_id, partial(self._agents.check_open, agent), to, data, options
             )
-        while True:
-            self._agents.check_open(agent)
-            cached = agent.plain_route(to) if type(to) is int else None
-            trace = self._tracing.headers() if self._tracing.is_on else None
-            if cached is not None and cached.options == options and cached.trace is trace:
-                route = cached
-            else:
-                # A cached route with other options still saves looking up the outbox.
-                outbox = self._outbox_for_message(to) if cached is None else cached.outbox
-                route = message_route(outbox, agent.agent_id, to, options, trace)
-            if to in self._held.queues:
-                return await self._send_behind_held(route.copy(), data)
-            agent.route_cache.remember(route)
-            self._agents_with_routes[agent] = None
-            try:
-                return Receipt(route.outbox, await self._appender.append(route, data))
-            except PeerLost:
-                # Retry if the link is outdated, for example because the peer has restarted. The message was never sent
-                # completely, so a retry creates no duplicate. Messages above ``LAST_CHUNK_BYTES`` are not retried.
-                if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
-                    raise
-                agent.forget_routes()
+        self._agents.check_open(agent)
+        cached = agent.plain_route(to) if type(to) is int else None
+        trace = self._tracing.headers() if self._tracing.is_on else None
+        if cached is not None and cached.options == options and cached.trace is trace:
+            route = cached
+        else:
+            # A cached route with other options still saves looking up the outbox.
+            outbox = self._homes.outbox_for_message(to) if cached is None else cached.outbox
+            route = message_route(outbox, agent.agent_id, to, options, trace)
+        agent.route_cache.remember(route)
+        self._agents_with_routes[agent] = None
+        return Receipt(route.outbox, await self._appender.append(route, data))
 
     async def _send_by_capability(
         self,
@@ -341,30 +327,6 @@ class MessageSender:
                 return None
         return await self._requests.unless_dead(route.outbox, self._appender.append(route, payload, label))
 
-    # -- messages for restarting agents --------------------------------------------------------------------------------
-
-    def _outbox_for_message(self, to: int) -> Outbox:
-        """Like ``outbox_to``, but return a placeholder for an unlisted agent whose messages are still accepted."""
-        queue = self._held.queues.get(to)
-        return self._local if queue is not None and queue.open_until else self._homes.outbox_to(to)
-
-    async def _send_behind_held(self, route: Route, payload: bytes, label: Label | None = None) -> Receipt:
-        """Send a message behind those that are held for a restarting agent. Pass a copy, never a cached route."""
-        ttl_ms = route.ttl_ms
-        expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else None
-        try:
-            async with asyncio.timeout(ttl_ms / 1000 or None):
-                while route.to_agent in self._held.queues:
-                    if receipt := await self._held.add(route, payload, label):
-                        return receipt
-                    self._appender.update_remaining_ttl(route, expires_at)
-        except TimeoutError:
-            raise self._appender.record_expiry(route, ttl_ms, route.outbox.origin.node_id, label) from None
-        self._local.check_open()  # This node may have left meanwhile.
-        route.outbox = self._homes.outbox_to(route.to_agent)
-        message_id, _ = label or ("", 0)
-        return Receipt(route.outbox, await self._appender.append(route, payload, label), message_id)
-
     # -- sealed and durable messages -----------------------------------------------------------------------------------
 
     async def _send_sealed(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
@@ -401,19 +363,15 @@ class MessageSender:
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
 
-        route = message_route(self._homes.outbox_to(to_agent), from_agent, to_agent, options, self._tracing.headers())
+        outbox = self._homes.outbox_for_message(to_agent)
+        route = message_route(outbox, from_agent, to_agent, options, self._tracing.headers())
         # Check the size again, because encryption has enlarged the message. An oversized message would make the peer
         # end the session.
         if route.outbox is not self._local and len(data) > INLINE_BYTES:
             checked_payload(data, self._max_message_bytes, "the limit after sealing (max_message_bytes)")
-        is_held = to_agent in self._held.queues
-        if key is not None and not is_held:
+        if key is not None:
             agent.route_cache.sealed[to_agent] = route, key
             self._agents_with_routes[agent] = None
-        if isinstance(to, Capability):
-            route = replace(route, capability=to)  # The cached route is for messages to the agent's id.
-        if is_held:
-            return await self._send_behind_held(route, data)
         return Receipt(route.outbox, await self._appender.append(route, data))
 
     def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey:
@@ -569,9 +527,7 @@ class MessageSender:
             if not self._initial_sync.is_synced:
                 check_destination(to)
                 await self._initial_sync.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
-            route = message_route(self._outbox_for_message(to), from_agent, to, options, trace)
-            if to in self._held.queues:
-                return await self._send_behind_held(route, data, label)
+            route = message_route(self._homes.outbox_for_message(to), from_agent, to, options, trace)
             self._message_routes.remember(route)
             receipt = Receipt(route.outbox, await self._appender.append(route, data, label), message.message_id)
         return await self._pacer.flush(receipt) if should_flush else receipt

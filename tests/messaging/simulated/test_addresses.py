@@ -371,75 +371,15 @@ async def test_inbox_that_moves_keeps_the_address_and_compares_machines(mesh, no
     await (await Clerk().register(first, to)).expect(mesh, range(5))
 
 
-# -- held for a restart ------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("size", [0, 5_000, 20_000])
-@pytest.mark.parametrize("mismatch", ["capability", "node", "policy"])
 @unhurried
-async def test_held_messages_wait_for_their_address_and_block_no_message_to_the_id(mesh, mismatch, size):
-    to = ON_LEDGER if mismatch == "node" else BILLING
-    sender, ledger, kiosk, _ = await office(mesh, to, durable=False)
-    await allow(sender, '"ledger"' if mismatch == "policy" else '"ledger", "kiosk"')
+async def test_durable_send_message_keeps_its_address_too(mesh):
+    sender, ledger, kiosk, _ = await office(mesh, ON_LEDGER)
     await crash_while_idle(ledger)
-
-    async def send_alternately():
-        for number in range(4):
-            await sender.agent.send(to, (b"%d" % number).ljust(size))
-            await sender.agent.send(CLERK, b"%d" % (1000 + number))
-
-    await sender.node.call(send_alternately)
-    await asyncio.sleep(DOWN_S)
-    await ledger.start()
-    other = await Clerk().register(kiosk, None if mismatch == "capability" else BILLING)
-    await other.expect(mesh, range(1000, 1004))
-    await kiosk.call(other.agent.close)
-    await (await Clerk().register(ledger, to)).expect(mesh, range(4))
-
-
-@pytest.mark.parametrize("options", [{}, {"ttl_ms": 10_000}], ids=["plain", "ttl"])
-@unhurried
-async def test_held_messages_that_nobody_matches_are_reported_as_lost(mesh, options):
-    sender, ledger, _, _ = await office(mesh, BILLING, durable=False)
-    await crash_while_idle(ledger)
-    receipts = await sender.send(BILLING, range(5), **options)
-    await asyncio.sleep(DOWN_S)
-    await ledger.start()
-    other = await Clerk().register(ledger)
-    reason = "TTL" if "ttl_ms" in options else "agent 2 with the capability 'billing' was not registered again"
-    with pytest.raises(zmesh.NetworkError, match=reason):
-        await sender.node.call(receipts[-1].delivered)
-    assert other.got == []
-
-
-@pytest.mark.parametrize("durable", [False, True])
-@unhurried
-async def test_send_message_keeps_its_address_too(mesh, durable):
-    sender, ledger, kiosk, _ = await office(mesh, ON_LEDGER, durable=durable)
-    await crash_while_idle(ledger)
-    await sender.node.call(sender.node.network.send_message, zmesh.AgentMessage(1, ON_LEDGER, b"0"), durable=durable)
+    await sender.node.call(sender.node.network.send_message, zmesh.AgentMessage(1, ON_LEDGER, b"0"), durable=True)
     await asyncio.sleep(DOWN_S)
     await ledger.start()
     other = await Clerk().register(kiosk, BILLING)
     await asyncio.sleep(5)
     await kiosk.call(other.agent.close)
     await (await Clerk().register(ledger, BILLING)).expect(mesh, [0])
-    assert other.got == []
-
-
-@unhurried
-async def test_held_messages_keep_their_address_through_a_second_restart(mesh):
-    sender, ledger, kiosk, _ = await office(mesh, BILLING, durable=False)
-    await crash_while_idle(ledger)
-    await sender.send(BILLING, range(5))
-    await sender.send(CLERK, [1000])
-    await asyncio.sleep(DOWN_S)
-    await ledger.start()
-    await Clerk().register(ledger)
-    await asyncio.sleep(1)
-    await ledger.start()
-    other = await Clerk().register(kiosk)
-    await asyncio.sleep(5)
-    await kiosk.call(other.agent.close)
-    await (await Clerk().register(ledger, BILLING)).expect(mesh, range(5))
     assert other.got == []

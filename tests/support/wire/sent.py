@@ -15,6 +15,7 @@ from zmesh.messaging.protocol.frames import (
     MultiTraceRecordGroup,
     RankedTopicRecordGroup,
     RecordGroup,
+    RegistrationFrame,
     TopicFrame,
     TopicFrameWithOptions,
     TopicRecordGroup,
@@ -47,6 +48,9 @@ def _record_group_as_sent(record_group: JobRecordGroup) -> RecordGroup:
 def frame_as_sent(frame: Frame) -> Frame:
     """Without its bundle and its age, too, if it has none."""
     fields = replace(frame, record_groups=[_record_group_as_sent(record_group) for record_group in frame.record_groups])
+    if fields.receiver_incarnation:
+        return fields
+    fields = RegistrationFrame(*astuple(fields)[:-1])
     if fields.recent_agents is not None:
         return fields
     fields = BundleFrame(*astuple(fields)[:-1])

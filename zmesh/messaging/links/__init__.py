@@ -11,7 +11,6 @@ records of different kinds.
 - ``link``: the two sessions with one peer. It uses ``connection``, ``large_payloads``, ``answers`` and ``reserve``.
 - ``inbound_session``: the receiving direction of a link, which delivers records and returns their credit.
 - ``preambles``: records that precede a link's next message, such as the notices of recent writes.
-- ``held_messages``: carries unsent messages over to an agent that has restarted.
 - ``peer_clocks``: reports peers whose clocks differ from this machine's, and tells peers when that is set.
 - ``loopback``: the equivalent of a link between agents of the same node.
 - ``dispatcher``: passes each incoming record to the component for its kind.

@@ -30,6 +30,7 @@ class LinkConnection:
         self._transport = transport
         self._wake_link = wake
         self.has_been_connected = False
+        self.connected_at = 0.0  # The latest connection was made at this time.
         # This time is set only during a first attempt to connect, and not while a lost connection is being replaced.
         self.connecting_since: float | None = None
         # The link updates this time as it uses the connection, and closes a connection that stays idle.
@@ -79,6 +80,7 @@ class LinkConnection:
 
     def mark_connected(self) -> None:
         self.has_been_connected = True
+        self.connected_at = self._runtime.clock()
         self.connecting_since = None
 
     def close_idle(self) -> None:

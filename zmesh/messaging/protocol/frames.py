@@ -315,7 +315,13 @@ class RegistrationFrame(BundleFrame):
     recent_agents: RecentAgents | None = None
 
 
-class ReceivedFrame(RegistrationFrame):
+class OpeningFrame(RegistrationFrame):
+    """A frame whose sender knows no session of the receiver. It names the process that it is meant for."""
+
+    receiver_incarnation: WireNumber = 0
+
+
+class ReceivedFrame(OpeningFrame):
     """The type that incoming frames are decoded to. It includes all optional fields."""
 
     record_groups: list[JobRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
@@ -333,6 +339,13 @@ def with_recent_agents(frame: Frame, recent_agents: RecentAgents) -> Registratio
     naming = RegistrationFrame(*msgspec.structs.astuple(frame))
     naming.recent_agents = recent_agents
     return naming
+
+
+def with_receiver_incarnation(frame: Frame, incarnation: int) -> OpeningFrame:
+    """Return a copy of the frame that only the receiver's process with this incarnation accepts."""
+    opening = OpeningFrame(*msgspec.structs.astuple(frame))
+    opening.receiver_incarnation = incarnation
+    return opening
 
 
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.

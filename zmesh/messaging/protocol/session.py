@@ -214,11 +214,6 @@ class SendSession:
         if self._probe_at is None:
             self._probe_at = now + self._probe_wait_s
 
-    def restart_probes(self, now: float) -> None:
-        """Reset the backoff of the probes."""
-        self._probe_wait_s = PROBE_WAIT.first_s
-        self._probe_at = now + self._probe_wait_s
-
     def handle_timeout(self, now: float) -> tuple[DeliveryEffect, ...]:
         """Probe the peer if acks have stalled. The wait doubles, up to 3 s, while no ack comes."""
         if self._probe_at is None or now < self._probe_at:

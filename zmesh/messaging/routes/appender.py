@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from math import inf
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.errors import MessageFailed, UnknownAgent
+from zmesh.errors import MessageFailed, PeerLost, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link import CONFIRM_S, Link
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Label, Route
 from zmesh.messaging.protocol.frames import Kind
@@ -29,6 +31,7 @@ class MessageAppender:
         self._local = plane.local
         self._mailboxes = plane.mailboxes
         self._full_mailboxes = plane.dispatcher.full_mailboxes
+        self._requests = plane.requests
         self._registry = registry
         self._cyclic_sender = cyclic_sender
 
@@ -38,20 +41,39 @@ class MessageAppender:
         Raises ``MessageFailed`` if the TTL expires during the wait, or ``PeerLost`` if the peer is lost.
         """
         outbox = route.outbox
-        if WAITS_FOR_READY.get() and isinstance(outbox, Link) and not outbox.is_reachable:
-            return await self._append_for_next_process(outbox, route, payload, label)
+        if WAITS_FOR_READY.get() and isinstance(outbox, Link):
+            return await self._append_when_ready(outbox, route, payload, label)
         # A timeout is needed only if the message has a TTL, and may have to wait.
-        if not route.ttl_ms or (len(payload) <= outbox.max_unchunked_bytes and has_room(outbox, route.to_agent)):
+        if not route.ttl_ms or _fits_at_once(route, payload):
             return await self.wait_and_append(route, payload, label)
         return await self._append_within_ttl(route, payload, label)
 
-    async def _append_for_next_process(self, link: Link, route: Route, payload: bytes, label: Label | None) -> int:
-        """Append a message in a record group of its own, so that it alone is kept if the peer has already left."""
-        link.end_record_group()
-        number = await self._append_within_ttl(route, payload, label)
-        link.end_record_group()
-        link.waiting_for_ready[number] = None
-        return number
+    async def _append_when_ready(self, link: Link, route: Route, payload: bytes, label: Label | None) -> int:
+        """Append a message with ``wait_for_ready``. Raises ``UnknownAgent`` if it should wait for a receiver again.
+
+        A link's messages end with the peer's process, so this one stays with its sender while that may have ended.
+        """
+        try:
+            if not link.is_confirmed:
+                route = await self._confirm(link, route)
+            if _fits_at_once(route, payload):
+                return await self.wait_and_append(route, payload, label)
+            return await self._requests.unless_dead(link, self._append_within_ttl(route, payload, label))
+        except PeerLost as error:
+            raise UnknownAgent(str(error)) from None
+
+    async def _confirm(self, link: Link, route: Route) -> Route:
+        """Wait briefly for the peer's process to answer. Returns the route with the TTL that is left."""
+        ttl_s = route.ttl_ms / 1000 or inf
+        expires_at = self._runtime.clock() + ttl_s
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(ttl_s, CONFIRM_S)):
+                await link.flush_control_messages()
+        if not link.is_confirmed:
+            raise UnknownAgent(f"agent {route.to_agent} is on node {link.node_id}, which is not responding")
+        route = route.copy()
+        self._continue_after_wait(route, expires_at if route.ttl_ms else None)
+        return route
 
     async def _append_within_ttl(self, route: Route, payload: bytes, label: Label | None) -> int:
         # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
@@ -63,9 +85,9 @@ class MessageAppender:
             async with asyncio.timeout(ttl_ms / 1000 or None):
                 return await self.wait_and_append(route, payload, label, expires_at)
         except TimeoutError:
-            raise self.record_expiry(route, ttl_ms, to_node, label) from None
+            raise self._record_expiry(route, ttl_ms, to_node, label) from None
 
-    def record_expiry(self, route: Route, ttl_ms: int, to_node: str, label: Label | None) -> MessageFailed:
+    def _record_expiry(self, route: Route, ttl_ms: int, to_node: str, label: Label | None) -> MessageFailed:
         """Record the loss of a message that has expired while it waited for room. Returns the sender's error."""
         text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
         message_id = ""
@@ -127,3 +149,7 @@ class MessageAppender:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
+
+
+def _fits_at_once(route: Route, payload: bytes) -> bool:
+    return len(payload) <= route.outbox.max_unchunked_bytes and has_room(route.outbox, route.to_agent)

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.records import MAX_AGENTS
+from zmesh.errors import UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routes.readiness import unknown_agent
@@ -64,6 +65,10 @@ class AgentHomes:
         if all(sender.node_id != node_id for sender in self.unlisted.values()):
             self._registry.check_alive(node_id)
 
+    def has_ended(self, node_id: str) -> bool:
+        """Whether a listed node's process is known to have ended, and no later process has named its agents yet."""
+        return self._registry.table.nodes[node_id].has_ended and node_id not in self._expected_records.by_node
+
     def home_of(self, agent_id: int) -> str | None:
         """Return the node that hosts an agent: from the registry, or else from a recent frame of that node."""
         node_id = self._registry.home_of(agent_id) or self._expected_records.home_of(agent_id)
@@ -83,6 +88,17 @@ class AgentHomes:
         if node_id is None:
             raise unknown_agent(self._registry, agent_id)
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
+
+    def outbox_for_message(self, agent_id: int) -> Outbox:
+        """Like ``outbox_to``, but also raise ``UnknownAgent`` if the agent's process is known to have ended."""
+        check_agent_id(agent_id)
+        node_id = self._registry.home_of(agent_id)
+        if node_id is not None and self.has_ended(node_id):
+            raise UnknownAgent(
+                f"agent {agent_id} was on node {node_id}, whose process has ended: pass wait_for_ready=True to wait "
+                "for its next process"
+            )
+        return self.outbox_to(agent_id)
 
     def forget_listed(self) -> None:
         """Discard the entries of the agents that the registry has learned of."""
