@@ -134,8 +134,8 @@ class LocalMessages:
 
     async def send(self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any) -> str:
         waited_s = 0.0
-        if wait_for_ready := options.pop("wait_for_ready"):
-            check_wait_for_ready(wait_for_ready)
+        if options["wait_for_ready"]:
+            check_wait_for_ready(options["wait_for_ready"])
             waited_s = await self._wait_for_receiver(to, timeout_s, options["ttl_ms"])
             options["ttl_ms"] = remaining_ttl_ms(options["ttl_ms"], waited_s)
         send = partial(self._reference.caller().send, to, payload, **options)

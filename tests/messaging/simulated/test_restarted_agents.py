@@ -51,6 +51,8 @@ class Scene:
     def send(self, payload, way="send", **options):
         if way == "send_message":
             return self.desk.call(self.desk.network.send_message, AgentMessage(1, ROBOT, payload), **options)
+        if way == "client":
+            return self.desk.call(self.desk.network.send, ROBOT, payload, **options)
         return self.desk.call(getattr(self.sender, way), ROBOT, payload, **options)
 
     async def deliver(self, payload, way):
@@ -138,6 +140,18 @@ async def test_a_message_that_waits_for_ready_and_for_credit_reaches_the_next_pr
     await scene.restart(is_elsewhere=True)
     await scene.desk.call((await sending).handled)
     assert list(map(len, scene.got)) == [9_000_000]
+
+
+@directed
+async def test_a_client_that_waits_for_ready_reaches_the_next_process(mesh):
+    scene = await Scene().start(mesh)
+    await scene.end("kill")
+    await asyncio.sleep(0.01)
+    sending = scene.send(b"move", "client", wait_for_ready=True)
+    await asyncio.sleep(3)
+    await scene.restart()
+    await sending
+    assert scene.got == [b"move"]
 
 
 @directed
