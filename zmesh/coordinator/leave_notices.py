@@ -14,7 +14,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import LeaveAnswer, LeaveNotice
 from zmesh.registry.registry import Registry
 
-# No event marks the end of the waits below. Polling is acceptable, because it happens only at a shutdown.
+# No event marks the end of the wait below. Polling is acceptable, because it happens only at a shutdown.
 POLL_S: Final = 0.001
 # A peer's answer waits at most this long for the messages that are ahead of it.
 MAX_ANSWER_DELAY_S: Final = 0.25
@@ -84,10 +84,10 @@ class LeaveNotices:
         if isinstance(outbox, Link) and outbox in self._is_answered:
             self._is_answered[outbox] = True
 
-    async def wait_for_answers(self) -> None:
-        """Wait until all that the connected peers have sent before the notice has arrived. This has no time limit."""
-        while any(map(self._is_awaited, self._is_answered)):  # noqa: ASYNC110  # See POLL_S.
-            await asyncio.sleep(POLL_S)
+    @property
+    def are_answered(self) -> bool:
+        """Whether all that the connected peers have sent before the notice has arrived."""
+        return not any(map(self._is_awaited, self._is_answered))
 
     def _is_awaited(self, link: Link) -> bool:
         if self._is_answered[link] or link.closed is not None:

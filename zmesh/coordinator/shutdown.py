@@ -1,7 +1,7 @@
-"""The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
+"""The grace period: a node that is about to leave takes no new work, and lets its running work finish.
 
 Draining (``drain.py``) also waits until the node has handed its work over, which needs the Raft store. The grace period
-waits only for the calls and jobs that are running.
+waits only for the calls and jobs that are running. docs/design/26-stops.md explains the whole stop.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zmesh.base.model import NodeStatus
 from zmesh.coordinator.drain import Drainer
-from zmesh.errors import NetworkError
+from zmesh.coordinator.leave_notices import LeaveNotices
+from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.stopping import INTERRUPTED_STOP, HandlerStop, StopLimits
 from zmesh.registry.registry import Registry
 
 # ``coordination`` is imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
@@ -25,14 +27,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("zmesh")
 
-# The node checks at this interval whether its work has finished. Signalling an event instead would slow down every
-# handler.
-POLL_INTERVAL_S: Final = 0.02
-# During shutdown, the node makes a round trip to each peer. This timeout keeps a hung peer from blocking the shutdown.
-ROUND_TRIP_S: Final = 2.0
-# A handler that began within this time before the end of the grace period is not overdue. Messages by id or by topic
-# keep arriving, so under steady traffic some handler is always running.
-RECENT_S: Final = 1.0
+# The node checks at this interval whether its last work has finished. An event would slow down every handler.
+POLL_INTERVAL_S: Final = 0.005
+# Streams and late messages are not awaited, but get this much of what is left of the grace period.
+LAST_HANDLERS_S: Final = 1.0
 # If other work uses up the grace period, keyed agents get this long to stop before the application's shutdown code.
 LATE_KEYS_S: Final = 1.0
 # Keyed agents get this long to stop if the grace period is cut short, for example by ``--reload``.
@@ -40,72 +38,86 @@ HURRIED_KEYS_S: Final = 0.25
 
 
 class GracePeriod:
-    """Waits for the running calls and jobs of a node that is about to leave.
+    """Waits for the running work of a node that is about to leave.
 
-    1. Announce that the node is in maintenance, so that callers choose other workers.
-    2. Wait for the announcement to reach all nodes.
-    3. Make a round trip to each connected peer. Links preserve order, so the peer's earlier calls have then arrived.
-    4. Wait until no handler and no job is running. That work may call keyed agents, so the node keeps the keys that no
-       other node takes over.
-    5. Give up those keys too, and wait for their agents to stop.
+    1. Tell the peers to choose other agents, and begin to hand over singletons, jobs and keyed agents.
+    2. Wait for the handlers (see ``HandlerStop``). They may call keyed agents, so the node keeps the keys that no other
+       node takes over. An agent whose handlers have ended yields its id to a replacement.
+    3. Give up those keys too.
 
-    Keys are owned in groups, called *slots*. ``keep_last_keys`` switches between steps 4 and 5.
+    A stop that *drains* also enters maintenance, and waits for jobs, singletons and keyed agents, because the
+    application's shutdown code runs next. Keys are owned in groups, called *slots*.
     """
 
-    def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        agent_manager: AgentManager,
+        drainer: Drainer,
+        notices: LeaveNotices,
+        *,
+        grace_s: float,
+        settling_s: float,
+    ) -> None:
         """``settling_s`` is the time that an announcement needs to reach all nodes."""
-        self._plane = plane
+        self._runtime = plane.runtime
+        self._clock = plane.runtime.clock
+        self._mailboxes = plane.mailboxes
         self._registry = registry
+        self._agent_manager = agent_manager
         self._drainer = drainer
+        self._notices = notices
+        self._grace_s = grace_s
         self._settling_s = settling_s
-        self._has_begun = False
-        self.is_exceeded = False  # Some work has had all its time, and is still running.
+        self._stop: HandlerStop | None = None
+        self._is_hurried = False
+
+    @property
+    def has_time(self) -> bool:
+        """Whether the period has begun, and has neither run out nor been cut short."""
+        return self._stop is not None and self._stop.has_time and not self._is_hurried
+
+    def hurry(self) -> None:
+        """End the period now. A signal handler may call this."""
+        self._is_hurried = True
 
     async def retire(self, coordination: Coordination) -> None:
         """Take no new work, and give the running work no time limit until ``wait`` is called.
 
         Returns once the other nodes have had time to learn that this node takes no new work.
         """
-        self._stop_taking_work(coordination, inf)
-        await self._wait_for_callers()
+        self._enter_maintenance(coordination, inf)
+        await asyncio.sleep(self._time_to_settle())
 
-    async def wait(self, coordination: Coordination, grace_s: float) -> None:
-        """Wait up to ``grace_s`` for the running calls and jobs to finish. Calling this again does nothing."""
-        from zmesh.coordinator.coordination import keep_last_keys, owned_slots
-
-        if self._has_begun:
+    async def wait(self, limits: StopLimits, coordination: Coordination | None) -> None:
+        """Wait for the running work. A second call does nothing. A stop that drains needs ``coordination``."""
+        if self._stop is not None:
             return
-        self._has_begun = True
-        self._stop_taking_work(coordination, grace_s)
-        loop = self._plane.runtime.loop
-        ends_at = loop.time() + grace_s
+        settled_at = self._clock()
+        if limits.drains:
+            # Peers without a link get no notice, and learn of the maintenance instead.
+            settled_at += self._time_to_settle()
 
-        def is_idle() -> bool:
-            # Step 4: ``_running`` counts work plus owned slots, so it equals the slots once all work has ended.
-            return self._running(coordination) == owned_slots(coordination)
+        def have_arrived() -> bool:
+            return self._notices.are_answered and self._clock() >= settled_at
 
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(ends_at):
-                    await self._wait_for_callers()
-            await _wait_until(is_idle, ends_at - RECENT_S - loop.time())
-            earlier_calls = self._plane.mailboxes.handlers.calls()
-            await _wait_until(is_idle, ends_at - loop.time())
-        finally:
-            keep_last_keys(coordination, is_on=False)
-        # Step 5 gets the rest of the grace period.
-        await _wait_until(lambda: not self._running(coordination), ends_at - loop.time())
-        # If no time was left, the keyed agents still get a moment to stop.
-        await _wait_until(lambda: not owned_slots(coordination), min(grace_s, LATE_KEYS_S))
-        recent_calls = set(self._plane.mailboxes.handlers.calls()).difference(earlier_calls)
-        running = self._running(coordination) - owned_slots(coordination)
-        if running > len(recent_calls):
-            self.is_exceeded = True
+        self._notices.send()
+        stop = self._stop = HandlerStop(
+            self._runtime, self._mailboxes, limits, self._grace_s, have_arrived=have_arrived
+        )
+        if coordination is None:
+            overdue = await self._wait_for_work(stop, lambda: 0)
+        elif limits.drains:
+            overdue = await self._drain(stop, coordination)
+        else:
+            overdue = await self._wait_beside_handover(stop, coordination)
+        if overdue and limits is not INTERRUPTED_STOP and not self._is_hurried:
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
-                "more time, raise --grace-period-s",
-                grace_s,
-                running,
+                "more time, raise grace_period_s (--grace-period-s)",
+                self._grace_s,
+                overdue,
             )
 
     async def end(self, coordination: Coordination, timeout_s: float) -> None:
@@ -118,35 +130,66 @@ class GracePeriod:
         await end_shutdown(coordination, timeout_s)
         await _wait_until(lambda: not owned_slots(coordination), HURRIED_KEYS_S)
 
-    def _stop_taking_work(self, coordination: Coordination, grace_s: float) -> None:
+    async def wait_for_last_handlers(self, leaving: asyncio.Task[Any] | None) -> None:
+        """Start no more handlers, and give those that were not awaited a moment.
+
+        Those of durable messages get none, because their messages are delivered again.
+        """
+
+        def are_done() -> bool:
+            calls = self._mailboxes.handlers.calls()
+            return not self.has_time or all(call.task is leaving or call.message.is_durable for call in calls)
+
+        for mailbox in self._mailboxes.values():
+            mailbox.pause()
+        await _wait_until(are_done, LAST_HANDLERS_S)
+
+    async def _wait_for_work(self, stop: HandlerStop, count_other_work: Callable[[], int]) -> int:
+        """Wait for the handlers and the other work. Returns how much of both still runs."""
+        while self.has_time and (stop.is_waiting or count_other_work()):
+            await stop.poll()
+            for agent in self._agent_manager.agents.by_id.values():
+                if agent.is_lasting and not stop.is_waiting_for(agent.agent_id):
+                    self._agent_manager.yield_id(agent)
+        return len(stop.awaited_calls()) + count_other_work()
+
+    async def _wait_beside_handover(self, stop: HandlerStop, coordination: Coordination) -> int:
+        from zmesh.coordinator.coordination import keep_last_keys
+
+        keep_last_keys(coordination, is_on=True)
+        self._runtime.tasks.spawn(coordination.rest())
+        try:
+            return await self._wait_for_work(stop, lambda: 0)
+        finally:
+            keep_last_keys(coordination, is_on=False)
+
+    async def _drain(self, stop: HandlerStop, coordination: Coordination) -> int:
+        from zmesh.coordinator.coordination import keep_last_keys, owned_slots
+
+        def count_jobs_and_singletons() -> int:
+            return coordination.unfinished - owned_slots(coordination)
+
+        self._enter_maintenance(coordination, self._grace_s)
+        try:
+            overdue = await self._wait_for_work(stop, count_jobs_and_singletons)
+        finally:
+            keep_last_keys(coordination, is_on=False)
+        keys_s = max(stop.ends_at - self._clock(), min(self._grace_s, LATE_KEYS_S))
+        await _wait_until(lambda: not owned_slots(coordination), keys_s)
+        return overdue
+
+    def _enter_maintenance(self, coordination: Coordination, grace_s: float) -> None:
         from zmesh.coordinator.coordination import begin_shutdown, keep_last_keys
 
         begin_shutdown(coordination, grace_s)
         keep_last_keys(coordination, is_on=True)
         # Running work may need a function that only this node serves, so keep this node available for its own calls.
-        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
-        # Announce that this node is in maintenance.
+        self._registry.table.index.use_as_last_resort(self._runtime.node_id)
         self._drainer.set(True)
 
-    async def _wait_for_callers(self) -> None:
-        if all(node.is_self or node.status is NodeStatus.DISCONNECTED for node in self._registry.nodes()):
-            return
-        await asyncio.sleep(self._settling_s)
-        links = [link for link in self._plane.links.all() if link.is_reachable]
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ROUND_TRIP_S):
-                for link in links:
-                    with suppress(NetworkError):
-                        await self._plane.requests.unless_dead(link, link.flush_control_messages())
-
-    def _running(self, coordination: Coordination) -> int:
-        """Count the unfinished calls, jobs and singletons, and the slots of keyed agents that this node still owns.
-
-        Agents without a handler are skipped: their messages may never be read.
-        """
-        mailboxes = self._plane.mailboxes.values()
-        handlers = sum(mailbox.running + mailbox.queued for mailbox in mailboxes if mailbox.has_handler)
-        return handlers + coordination.unfinished
+    def _time_to_settle(self) -> float:
+        is_alone = all(node.is_self or node.status is NodeStatus.DISCONNECTED for node in self._registry.nodes())
+        return 0.0 if is_alone else self._settling_s
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Final
 
-from zmesh.base.model import DESCRIPTION_HASH_KEY, Overflow
+from zmesh.base.model import DESCRIPTION_HASH_KEY, STOPPED_KEY, Overflow
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import AgentRecord
@@ -25,7 +26,8 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Handler
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
+from zmesh.messaging.mailboxes.stopping import INTERRUPTED_STOP, NORMAL_STOP, HandlerStop
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import AskStall, ControlMessage, StallReport
 from zmesh.messaging.routes.addresses import AddressMatcher
@@ -48,6 +50,8 @@ from zmesh.transport.interfaces import BroadcastSigning
 # When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
 # interval between these announcements grows by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
+# A closing agent that has a replacement waits this long for its last messages to arrive.
+LAST_MESSAGES_S: Final = 5.0
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 
 
@@ -68,6 +72,7 @@ class AgentManager:
         *,
         request_timeout_s: float,
         handler_concurrency: int,
+        grace_period_s: float,
         resume_window_s: float,
         member_absence_s: float,
         agents_changed: Callable[[tuple[AgentRecord, ...]], None],
@@ -136,6 +141,10 @@ class AgentManager:
         # The generator is seeded, so that simulations are reproducible.
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
+        self._grace_period_s = grace_period_s
+        self._links = plane.links
+        # The event of a closing agent is set once the agent is removed.
+        self._closing: dict[int, asyncio.Event] = {}
         runtime.access.on_sender.append(self.homes.remember_sender)
 
     def before_leave(self, node_id: str) -> None:
@@ -205,18 +214,70 @@ class AgentManager:
         await asyncio.gather(*(wait(agent.agent_id, group) for agent in agents for group in agent.queues))
 
     async def unregister(self, agent_id: int) -> None:
-        """Close an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""
+        """Stop an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""
         check_agent_id(agent_id)
-        mailbox = self._mailboxes.get(agent_id)
-        task = asyncio.current_task()
-        is_interrupted = task is not None and task.cancelling()
-        if mailbox is not None and not is_interrupted and mailbox is not self._mailboxes.of_current_handler():
-            await self._mailboxes.finish_backlogs([mailbox], mailbox.clock())
-            if mailbox.closed:
-                return
-        agent = self.agents.by_id.pop(agent_id, None)
+        agent = self.agents.by_id.get(agent_id)
         if agent is None:
             raise UnknownAgent(f"agent {agent_id} is not registered on this node")
+        mailbox = self._mailboxes[agent_id]
+        if agent_id in self._closing:
+            # The first call waits for the agent's handlers, so they must not wait for it.
+            if mailbox is not self._mailboxes.of_current_handler():
+                await self._closing[agent_id].wait()
+            return
+        self._closing[agent_id] = asyncio.Event()
+        try:
+            await self._finish_handlers(mailbox)
+            await self._send_last_messages(agent)
+        finally:
+            self._closing.pop(agent_id).set()
+            if not mailbox.closed:
+                await self._remove(agent)
+
+    async def _finish_handlers(self, mailbox: Mailbox) -> None:
+        """Give up an agent's capabilities, and wait for its handlers. Does not suspend if the agent is idle."""
+        task = asyncio.current_task()
+        limits = INTERRUPTED_STOP if task is not None and task.cancelling() else NORMAL_STOP
+        stop = HandlerStop(self._runtime, self._mailboxes, limits, self._grace_period_s, only=mailbox)
+        if not stop.is_waiting:
+            return
+        self.health.set_leaving(mailbox.agent_id, is_on=True)
+        self.announce(mailbox.agent_id)
+        self.durable.serve(mailbox.agent_id, is_present=False)
+
+        # A task that a handler has started may be what that handler awaits, as in ``wait_for(agent.close(), 5)``.
+        handlers = self._mailboxes.handlers
+        may_be_awaited = mailbox is self._mailboxes.of_current_handler() and not handlers.is_current_task()
+        while stop.is_waiting and stop.has_time:
+            if may_be_awaited and len(stop.awaited_calls()) == 1:
+                return
+            await stop.poll()
+        for call in stop.awaited_calls():
+            handlers.cancel(call, f"agent {mailbox.agent_id} was closed, and its handler did not end in time")
+
+    async def _send_last_messages(self, agent: Agent) -> None:
+        """Stay listed while a replacement takes the id, or else receivers would refuse the messages in flight."""
+        if not self.yield_id(agent):
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_MESSAGES_S):
+                for link in [link for link in self._links.all() if link.unacknowledged and link.is_reachable]:
+                    with suppress(NetworkError):
+                        await link.flush_control_messages()
+
+    def yield_id(self, agent: Agent) -> bool:
+        """Let a replacement have the id of an agent whose handlers have ended. Returns whether there is one.
+
+        Without a replacement nothing is announced, because each change of a record costs the whole mesh a new view.
+        """
+        is_replaced = len(self._registry.table.index.homes_of(agent.agent_id)) > 1
+        if is_replaced and STOPPED_KEY not in agent.metadata and not self.agents.has_left:
+            agent.metadata[STOPPED_KEY] = ""
+        return is_replaced
+
+    async def _remove(self, agent: Agent) -> None:
+        agent_id = agent.agent_id
+        del self.agents.by_id[agent_id]
         agent.forget_routes()
         self.slot_server.close(agent_id)
         self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)

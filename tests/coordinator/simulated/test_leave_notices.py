@@ -561,10 +561,10 @@ async def test_a_sender_that_waits_for_a_full_mailbox_continues_with_the_next_pr
 
 
 @pytest.mark.parametrize(
-    ("ending", "expected_s"), [(normally, 1), (by_ctrl_c, 1), (partial(as_zmesh_node, is_hurried=True), 0)]
+    ("ending", "expected_s"), [(normally, 20), (by_ctrl_c, 1), (partial(as_zmesh_node, is_hurried=True), 0)]
 )
 @directed
-async def test_a_running_handler_gets_one_second_unless_the_stop_is_hurried(mesh, ending, expected_s):
+async def test_a_running_handler_gets_the_grace_period_but_one_second_after_ctrl_c(mesh, ending, expected_s):
     robot = await mesh.node("robot")
     agent = await robot.agent(ROBOT, handler=Handler(60))
     await robot.call(agent.send, ROBOT, b"1")
@@ -643,7 +643,7 @@ async def test_a_subscriber_reports_the_backlog_that_it_had_at_its_end(mesh, cap
 
 @pytest.mark.parametrize("reader", ["main", "cancelled task", "running task", "busy task", "handler"])
 @directed
-async def test_after_sigterm_only_a_program_that_still_reads_gets_messages_in_its_grace_period(mesh, reader):
+async def test_after_sigterm_a_sender_waits_for_the_next_process_of_any_reader(mesh, reader):
     desk = await mesh.node("desk")
     robot = await mesh.node("robot")
     controller = await desk.agent(1)
@@ -664,17 +664,14 @@ async def test_after_sigterm_only_a_program_that_still_reads_gets_messages_in_it
         if reader == "cancelled task":
             task.cancel()
             await asyncio.wait([task])
-        got_before = len(handler.got)
         await robot.network.leave_network()
-        return len(handler.got) - got_before
 
     traffic = Traffic(desk, partial(controller.send, ROBOT, wait_for_ready=True))
-    got_in_grace_period = await robot.call(main)
+    await robot.call(main)
     await stop(robot)
     await robot.start()
     await robot.agent(ROBOT, handler=handler)
     await traffic.end()
-    assert (got_in_grace_period > 30) is (reader not in ("main", "cancelled task"))
     assert len(traffic.accepted) - len(handler.got) <= 1
 
 

@@ -70,6 +70,9 @@ class Bench:
         self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), send_control=self.told.append)
         self.outbox.append_reply = lambda route, number, payload: self.told.append((number, decode_failure(payload)))
 
+    def has_yielded(self, node_id: str, agent_id: int) -> bool:
+        return False
+
     def home_of(self, agent_id: int) -> str | None:
         return next((node for node, agents in self.agents.items() if agent_id in agents), None)
 

@@ -491,7 +491,7 @@ async def test_a_cancelled_task_closes_its_agent_at_once(mesh):
 
 
 @directed
-async def test_a_handler_that_closes_its_own_agent_drops_the_messages_that_it_has_overtaken(mesh):
+async def test_a_handler_that_closes_its_own_agent_continues_its_backlog_for_five_seconds_too(mesh):
     robot = Robot(mesh)
 
     async def run(message):
@@ -503,7 +503,7 @@ async def test_a_handler_that_closes_its_own_agent_drops_the_messages_that_it_ha
 
     robot.run = run
     await robot.start("computes")
-    robot.send(*moves(30))
+    robot.send(*moves(60))
     await robot.calls_before_stop(0.5)
-    await asyncio.sleep(10.0)
-    assert len(robot.calls) < 8
+    await asyncio.sleep(15.0)
+    assert len(robot.payloads[robot.payloads.index("stop") + 1 :]) == pytest.approx(5 / 0.2, abs=1)

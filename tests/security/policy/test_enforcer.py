@@ -59,6 +59,9 @@ class Mesh:
         self.owners.update(dict.fromkeys(self.agents[node_id], node_id))
         self.access.mesh_changed()
 
+    def has_yielded(self, node_id: str, agent_id: int) -> bool:
+        return False
+
     def home_of(self, agent_id: int) -> str | None:
         return self.owners.get(agent_id)
 

@@ -13,6 +13,7 @@ makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 - ``deferred``: the fast path for requests that need no task.
 - ``table``: ``Mailboxes``, all mailboxes of a node, with the sweep for expired messages and stuck handlers.
 - ``running``: the node's suspended handlers, their deadlines and keepalives.
+- ``stopping``: which handlers a leaving node or a closing agent waits for.
 - ``turns``: how a handler that blocks the event loop takes turns with the sockets.
 - ``request_control``: a requester's CANCEL, CREDIT and WATCH records, and the loss of a requester.
 - ``backlog``: the queue of waiting messages, and its limits.

@@ -53,7 +53,7 @@ class HandlerCalls:
         self.concurrency = self._concurrency_before_pause = concurrency
         self.suspended = 0
         self.is_saturated = False  # No further handler may start: see ``_reaches_limit``.
-        self._is_multiplexed = False
+        self.is_multiplexed = False
         # While a handler is suspended, the size of its message is counted in one of four places. Normally, that is the
         # node-wide ``_running_buffer``, and the sender gets its credit back early.
         self._running_buffer = limits.in_flight
@@ -81,7 +81,7 @@ class HandlerCalls:
             handlers.wake_at(deadline)
         self.suspended += 1
 
-        if batch.uses_link_credit or self._is_multiplexed:
+        if batch.uses_link_credit or self.is_multiplexed:
             room_before = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
             if room_before > 0:  # A buffer with any room takes the whole message.
                 call.is_buffered = True
@@ -160,7 +160,7 @@ class HandlerCalls:
         the handler suspends. Otherwise, one slow agent could block messages to all the others.
         """
         self.concurrency = sys.maxsize
-        self._is_multiplexed = True
+        self.is_multiplexed = True
 
     def pause(self) -> None:
         self._concurrency_before_pause = self.concurrency or self._concurrency_before_pause

@@ -321,6 +321,11 @@ class EagerStarter:
         # While the node leaves, a cancelled handler does not count as failed.
         self.is_closing = False
 
+    @property
+    def is_stepping(self) -> bool:
+        """Whether a handler is running that has not suspended yet."""
+        return self.current is not _NOT_RUNNING
+
     def new_context(self, owner: HandlerOwner) -> contextvars.Context:
         """The context variables with which an agent's handlers begin."""
         context = self._context.copy()

@@ -177,7 +177,8 @@ async def _run_interleaved(  # noqa: C901  # A call would slow every message.
         calls = runner.calls
         handler = mailbox.runner.handler
         is_busy = mailbox.backlog.batches.length or calls.is_saturated or mailbox.backlog.held_senders
-        if is_busy or mailbox.turns.calls_to_watch or (node_id, message.from_agent, message.to_agent) not in admitted:
+        is_watched = mailbox.turns.calls_to_watch or mailbox.filter_batch is not None
+        if is_busy or is_watched or (node_id, message.from_agent, message.to_agent) not in admitted:
             call.needs_general_path = True
             return
         mailbox.delivered += 1

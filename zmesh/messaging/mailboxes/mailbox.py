@@ -19,7 +19,6 @@ from zmesh.messaging.mailboxes.runner import HandlerRunner
 from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.mailboxes.turns import Turns
 from zmesh.messaging.outbox import Origin, ReceivedMessage
-from zmesh.messaging.protocol.backpressure import NORMAL
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -274,7 +273,7 @@ class Mailbox:
                 self._awaited_outcomes.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def unsubscribe(self) -> None:
-        """Warn of no event that arrives from now on and is never handled, because the node is leaving."""
+        """Warn of no event that arrives from now on and is never handled, because the agent stops."""
         self._reporter.unsubscribed_at = min(self._reporter.unsubscribed_at, self.delivered)
 
     def pause(self) -> None:
@@ -299,6 +298,26 @@ class Mailbox:
         for message in taken:
             self._awaited_outcomes.ended(message)
         return taken
+
+    def drop_queued(self, batch: Batch) -> None:
+        """Drop a batch of the backlog, and report it as lost, because the agent stops."""
+        count = batch.left
+        self.backlog.discard(batch)
+        self.backlog.stop_counting(batch, count)
+        self.backlog.return_credit(batch, self._reporter.drop_for_closed_agent(batch))
+
+    def refuse(self, batch: Batch) -> None:
+        """Drop a batch that is arriving, and report it as lost, because the agent stops. Suits ``filter_batch``."""
+        batch.position = self.delivered
+        self._reporter.drop_for_closed_agent(batch)
+        batch.left = 0
+
+    def refuse_all(self) -> None:
+        """Drop the backlog and all that arrives, while the leaving node can still tell the senders."""
+        self.end_prefetch()
+        self.filter_batch = self.refuse
+        for batch in [batch for batch in self.backlog if not batch.is_durable]:
+            self.drop_queued(batch)
 
     def close(self) -> None:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""

@@ -63,7 +63,6 @@ class BacklogReader:
         self._clock = scheduler.clock
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
-        self._last_waiter: asyncio.Task[Any] | None = None
         self._unconfirmed = UnconfirmedMessages(self.reply, answers.failure)
         self.unanswered = UnansweredRequests()
         self._is_closed = False
@@ -94,7 +93,6 @@ class BacklogReader:
                 )
             wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.waiters.append(wakeup)
-            self._last_waiter = asyncio.current_task()
             try:
                 await wakeup
             except asyncio.CancelledError:
@@ -102,12 +100,6 @@ class BacklogReader:
                 if was_woken:
                     self.wake()  # Another reader must take the message that this one was woken for.
                 raise
-
-    def has_reader(self, *, besides: asyncio.Task[Any] | None) -> bool:
-        """Whether a task other than ``besides`` waits for a message, or was the last to wait and still runs."""
-        is_waiting = not all(waiter.done() for waiter in self.waiters)
-        last = self._last_waiter
-        return is_waiting or not (last is None or last is besides or last.done())
 
     def _take_next_wanted(self, batch: Batch) -> AgentMessage | None:
         """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left.

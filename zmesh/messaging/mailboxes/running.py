@@ -98,6 +98,10 @@ class RunningHandlers:
         """Return the tasks of the suspended handlers, or only of those of one agent."""
         return [call.task for call in self.calls() if call.task is not None and agent_id in (None, call.agent_id)]
 
+    def is_current_task(self) -> bool:
+        """Whether the caller is a handler, as opposed to a task that a handler has started."""
+        return self.starter.is_stepping or asyncio.current_task() in self.tasks()
+
     def calls(self) -> list[RunningHandler]:
         return [*self.unindexed, *self._indexed]
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -32,12 +32,8 @@ from zmesh.security.policy.rules import EVERYONE, Act
 # is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
-# A leaving node checks at this interval whether its handlers are done. An event would slow down every handler.
-FINISH_POLL_S: Final = 0.002
-# The event loop counts as blocked if such a check takes this long.
-BLOCKED_S: Final = 0.01
-# When its agent closes, a handler that blocks the event loop continues its backlog for this long.
-BACKLOG_S: Final = 5.0
+# ``wait_for_turns`` polls at this interval. An event would slow down every handler.
+TURNS_POLL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.1
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
@@ -83,73 +79,11 @@ class Mailboxes(dict[int, Mailbox]):
         self[agent_id] = mailbox
         return mailbox
 
-    def is_any_served(self, leaving: asyncio.Task[Any] | None) -> bool:
-        """Whether any agent has a handler, or is read by another task than ``leaving``."""
-        return any(mailbox.has_handler or mailbox.reader.has_reader(besides=leaving) for mailbox in self.values())
-
-    async def finish_backlogs(self, mailboxes: Iterable[Mailbox], began_at: float) -> None:
-        """Let the handlers that block the event loop continue their backlogs, until ``BACKLOG_S`` after ``began_at``.
-
-        Had they not taken turns with the event loop, they would have handled those messages before the caller could
-        run. Messages that arrive later are not waited for. A mailbox that runs out of time is paused.
-        """
-        ends = {mailbox: mailbox.delivered for mailbox in mailboxes if mailbox.is_waiting_for_turn}
-        while behind := [mailbox for mailbox, end in ends.items() if _is_blocked_before(mailbox, end)]:
-            if self._runtime.clock() >= began_at + BACKLOG_S:
-                for mailbox in behind:
-                    mailbox.pause()
-                return
-            await asyncio.sleep(FINISH_POLL_S)
-
     async def wait_for_turns(self, mailbox: Mailbox) -> None:
         """Wait until a handler that blocks the event loop has begun the messages that are in its backlog now."""
         end = mailbox.delivered
-        await _wait_until(lambda: not _is_blocked_before(mailbox, end))
-
-    async def pause_once_blocked(self, limit_s: float) -> None:
-        """Start no more handlers once they have kept the event loop blocked for ``limit_s`` without a break."""
-        clock = self._runtime.clock
-        idle_at = clock()
-        while clock() < idle_at + limit_s:
-            if all(mailbox.is_paused or not mailbox.has_handler for mailbox in self.values()):
-                return
-            checked_at = clock()
-            await asyncio.sleep(FINISH_POLL_S)
-            if clock() < checked_at + BLOCKED_S:
-                idle_at = clock()
-        for mailbox in self.values():
-            mailbox.pause()
-
-    async def start_last_handlers(self, wait_for_arrivals: Callable[[], Awaitable[None]], timeout_s: float) -> None:
-        """Start the handlers of the messages that are on their way, for up to ``timeout_s``, and then no more.
-
-        A mailbox with a backlog starts none, because its program has not asked for that work to be finished.
-        """
-        mailboxes = [mailbox for mailbox in self.values() if mailbox.has_handler]
-        for mailbox in mailboxes:
-            mailbox.unsubscribe()
-            if mailbox.queued and not mailbox.is_about_to_start:
-                mailbox.pause()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await wait_for_arrivals()
-                arrived = {mailbox: mailbox.delivered for mailbox in mailboxes}
-                await _wait_until(lambda: all(_has_started(mailbox, count) for mailbox, count in arrived.items()))
-        for mailbox in mailboxes:
-            mailbox.pause()
-
-    async def wait_for_handlers(self, sparing: asyncio.Task[Any] | None, timeout_s: float) -> None:
-        """Wait up to ``timeout_s`` for the running handlers, apart from that in the task ``sparing``.
-
-        Those of durable messages are not waited for, because their messages are delivered again.
-        """
-
-        def are_done() -> bool:
-            return all(call.task is sparing or call.message.is_durable for call in self.handlers.calls())
-
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await _wait_until(are_done)
+        while mailbox.is_waiting_for_turn and mailbox.delivered - mailbox.queued < end:  # noqa: ASYNC110
+            await asyncio.sleep(TURNS_POLL_S)
 
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
         """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
@@ -322,21 +256,6 @@ class _PolicyPass:
             self.unknown_senders[sender] = None
             self.repeat_at = self._now + RECHECK_POLICY_S
         return verdict
-
-
-def _has_started(mailbox: Mailbox, count: int) -> bool:
-    """Whether the first ``count`` messages of a mailbox have left its backlog, or never will."""
-    return mailbox.is_paused or mailbox.delivered - mailbox.queued >= count
-
-
-def _is_blocked_before(mailbox: Mailbox, count: int) -> bool:
-    """Whether one of the first ``count`` messages of a mailbox waits only because its handler blocks."""
-    return mailbox.is_waiting_for_turn and not _has_started(mailbox, count)
-
-
-async def _wait_until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110  # See FINISH_POLL_S.
-        await asyncio.sleep(FINISH_POLL_S)
 
 
 def _describe_stuck(mailbox: Mailbox, waited_s: float) -> str:

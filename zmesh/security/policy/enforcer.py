@@ -72,6 +72,9 @@ class Directory(Protocol):
     def home_of(self, agent_id: int) -> str | None:
         """The node that an agent belongs to."""
 
+    def has_yielded(self, node_id: str, agent_id: int) -> bool:
+        """Whether the node has owned the id until its agent stopped."""
+
     def certificate_of(self, node_id: str) -> bytes | None:
         """The certificate of a node; None if the node is not known."""
 
@@ -283,9 +286,11 @@ class AccessControl:
         """Whether the registry lists the agent on a node other than ``node_id``.
 
         The sender is then either an impostor, or the agent has moved and the registry lags behind. Callers therefore
-        postpone their decision.
+        postpone their decision. An agent that has yielded its id to a replacement may still send its last messages.
         """
-        return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
+        if agent_id == NOBODY or self._directory.home_of(agent_id) in (node_id, None):
+            return False
+        return not self._directory.has_yielded(node_id, agent_id)
 
     # -- any act, of another node or of this one -----------------------------------------------------------------------
 
@@ -940,6 +945,9 @@ class EmptyDirectory:
 
     def home_of(self, agent_id: int) -> str | None:
         return None
+
+    def has_yielded(self, node_id: str, agent_id: int) -> bool:
+        return False
 
     def certificate_of(self, node_id: str) -> bytes | None:
         return None
