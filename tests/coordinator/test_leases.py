@@ -37,7 +37,16 @@ class DistantStore:
 
 @directed
 async def test_a_take_over_waits_for_the_longest_validity_and_not_for_their_number(mesh):
-    store, began = DistantStore(), mesh.now
-    await LeaseValidityTable("account", store).wait_for_expiry(0.6)
+    began = mesh.now
+    await LeaseValidityTable("account", DistantStore()).wait_for_expiry(0.6)
+    assert mesh.now - began == pytest.approx(8 * GRACE, abs=0.01)
+
+
+@directed
+async def test_a_validity_stays_stored_until_it_has_passed_since_it_was_read(mesh):
+    store = DistantStore()
+    table = LeaseValidityTable("account", store)
+    began = mesh.now
+    await table.forget(await table.wait_for_expiry(0.6))
     assert mesh.now - began == pytest.approx(8 * GRACE + 3 * TRIP_S, abs=0.01)
     assert store.deleted == [f"{VALIDITIES}{number}" for number in range(9)]

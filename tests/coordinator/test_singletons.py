@@ -224,6 +224,21 @@ async def test_two_outages_in_a_row_delay_a_take_over_only_as_long_as_the_holder
     await work.until_begun("first", "hub", within_s=2.0)
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("outages", [2, 3, 5])
+@directed
+async def test_separate_outages_do_not_delay_a_take_over(mesh, outages):
+    work = Work(mesh)
+    first, _, _ = await holder_and_next(mesh, work)
+    for _ in range(outages):
+        with mesh.paused("hub"):
+            await asyncio.sleep(2.0)
+        await asyncio.sleep(0.4)
+    assert first.incidents("slow_lease") == []
+    mesh.kill("first")
+    await work.until_begun("first", "hub", within_s=2.0)
+
+
 @directed
 async def test_work_survives_a_blocked_event_loop(mesh):
     work = Work(mesh)

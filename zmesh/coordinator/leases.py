@@ -17,7 +17,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
@@ -170,6 +170,14 @@ class AdaptiveLease:
         self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason, symptom=symptom)
 
 
+class FormerHolders(NamedTuple):
+    """The entries of holders whose leases have ended."""
+
+    entries: list[KeyValue]
+    # A lease may have ended while the entries were read, so this is later than the reader's own wait ends.
+    expired_at: float
+
+
 class LeaseValidityTable:
     """The validities of several holders under one name, such as the hosts of keyed agents.
 
@@ -191,22 +199,28 @@ class LeaseValidityTable:
         key = self._entries_prefix + term.fence.key.removeprefix(self._holders_prefix)
         return Put(key, b"%r" % validity_s) if validity_s > min_s else Delete(key)
 
-    async def wait_for_expiry(self, min_s: float) -> None:
-        """Wait until the last renewals of all former holders have expired.
+    async def wait_for_expiry(self, min_s: float) -> FormerHolders:
+        """Wait until the last renewals have expired of all holders whose leases had ended before this call.
 
         ``min_s`` is the validity of the holders that have no entry in this table.
 
         If the store cannot be read, this waits until it can.
         """
-        # ``GRACE`` is a factor slightly above 1, which allows for clocks that run at different speeds.
-        until = self._store.clock() + min_s * GRACE
+        clock = self._store.clock
+        began_at = clock()
         ended = await retry_until_available(self._read_former_holders, backoff=STEADY_BACKOFF, retry_on=NetworkError)
         longest_s = max((float(entry.value) for entry in ended), default=0.0)
-        await asyncio.sleep(max(until - self._store.clock(), longest_s * GRACE))
-        if ended:
-            # If the entries cannot be deleted, the next takeover waits for them once more.
-            with suppress(NetworkError):
-                await self._store.transact(Txn((), tuple(Delete(entry.key) for entry in ended)), ANSWER_S)
+        # ``GRACE`` is a factor slightly above 1, which allows for clocks that run at different speeds.
+        former = FormerHolders(ended, expired_at=clock() + longest_s * GRACE)
+        await asyncio.sleep(began_at + max(min_s, longest_s) * GRACE - clock())
+        return former
+
+    async def forget(self, former: FormerHolders) -> None:
+        """Delete the entries of former holders, once no successor needs to wait for them."""
+        await asyncio.sleep(former.expired_at - self._store.clock())
+        # If the entries cannot be deleted, the next takeover waits for them once more.
+        with suppress(NetworkError):
+            await self._store.transact(Txn((), tuple(Delete(entry.key) for entry in former.entries)), ANSWER_S)
 
     async def _read_former_holders(self) -> list[KeyValue]:
         """The entries of holders whose leases have ended."""

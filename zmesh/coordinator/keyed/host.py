@@ -298,7 +298,9 @@ class KeyedHost:
 
     async def _wait_until_usable(self, numbers: Sequence[int]) -> None:
         """Mark newly claimed slots as usable, once their last owner no longer relies on its lease."""
-        await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
+        former = await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
+        if former.entries:
+            self._lease_tasks.spawn(self._validities.forget(former), f"former hosts of {self._name}")
         for number in numbers:
             self._table.slots[number].was_free = False
         self._table.notify()

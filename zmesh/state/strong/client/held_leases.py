@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
+from itertools import pairwise
 from math import inf
 from typing import Final
 
@@ -268,12 +269,12 @@ class HeldLeases:
         if asked_at >= self._measured_at:
             self._measured_at = self._clock()
             self._durations_s.append(self._measured_at - asked_at)
-            # Ignore the slowest, because one election does not make the store slow. Two quick renewals in a row lower
-            # the estimate at once, because long leases are seldom renewed.
-            # For example, the durations 1, 1, 1, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
-            *_, second_slowest_s, _ = sorted(self._durations_s)
+            # Only two slow renewals in a row count, because an outage or an election delays just one. Two quick ones in
+            # a row lower the estimate at once, because long leases are seldom renewed.
+            # For example, the durations 1, 1, 9, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
+            sustained_s = max(min(pair) for pair in pairwise(self._durations_s))
             *_, previous_s, latest_s = self._durations_s
-            self.renewal_s = min(second_slowest_s, max(previous_s, latest_s))
+            self.renewal_s = min(sustained_s, max(previous_s, latest_s))
 
         for lease_id in renewed:
             if lease_id in self._held:
