@@ -28,6 +28,7 @@ from zmesh.base.process.timers import TimerGroup, Timers
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import (
+    AgentExists,
     HandlerFailed,
     InvalidArguments,
     MailboxFull,
@@ -65,6 +66,7 @@ EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"
 MAILBOX_FULL: Final = "MailboxFull"
 UNKNOWN_AGENT: Final = "UnknownAgent"
 REFUSED: Final = "Refused"
+AGENT_EXISTS: Final = "AgentExists"
 # An error type with this prefix is the caller's fault, and does not count as a failure of the agent.
 EXPECTED: Final = "expected:"
 INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
@@ -521,6 +523,8 @@ def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
         return MailboxFull(error_text)
     if error_type == REFUSED:
         return Refused(error_text)
+    if error_type == AGENT_EXISTS:
+        return AgentExists(error_text)
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
     if error_type in RELAYED_ERRORS:

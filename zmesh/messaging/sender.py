@@ -47,6 +47,7 @@ from zmesh.messaging.routes.appender import MessageAppender
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.homes import SYSTEM_AGENT, AgentHomes
+from zmesh.messaging.routes.id_claims import IdClaim, IdClaimChecker
 from zmesh.messaging.routes.readiness import Readiness
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router, has_room
 from zmesh.messaging.rpc.requester import Requester
@@ -113,6 +114,7 @@ class MessageSender:
         self._initial_sync = initial_sync
         self._agents = agents
         self._homes = homes
+        self._claims = IdClaimChecker(plane.runtime, registry, initial_sync)
         self._router = router
         self._appender = appender
         self._cyclic_sender = cyclic_sender
@@ -129,6 +131,9 @@ class MessageSender:
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry_timer: asyncio.TimerHandle | None = None
 
+    def claim_of(self, agent: Agent) -> IdClaim:
+        return IdClaim(agent.agent_id, self._runtime.clock())
+
     def requester_of(self, agent: Agent) -> Requester:
         """Create the ``Requester`` that sends the requests of a new agent."""
 
@@ -139,9 +144,9 @@ class MessageSender:
             return outbox
 
         check_open = partial(self._agents.check_open, agent)
-        until_known = partial(self._wait_for_discovery, check_open)
+        until_known = partial(self._wait_until_known, agent)
         return Requester(
-            agent.agent_id,
+            agent.claim,
             self._plane,
             self._router,
             self._slot_requester,
@@ -230,8 +235,8 @@ class MessageSender:
     async def _send_plain(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send a message that is neither sealed nor durable, and cache its route."""
         data = checked_payload(payload, self._max_message_bytes)
-        if not self._initial_sync.is_synced:
-            options = await self._options_after_discovery(partial(self._agents.check_open, agent), to, options)
+        if not (agent.claim.is_confirmed and self._initial_sync.is_synced):
+            options = await self._options_after_discovery(agent, to, options)
         if isinstance(to, Capability):
             self._agents.check_open(agent)
             checked_capability(to.name)
@@ -333,7 +338,7 @@ class MessageSender:
         """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
         self._agents.check_open(agent)
         from_agent = agent.agent_id
-        options = await self._options_after_discovery(partial(self._agents.check_open, agent), to, options)
+        options = await self._options_after_discovery(agent, to, options)
 
         # Find the node whose key encrypts the message. A durable message may also go to a node that is offline.
         to_agent = self._router.choose_by_id(to, from_agent).agent_id if isinstance(to, Capability) else to
@@ -395,9 +400,15 @@ class MessageSender:
         """
         self._agents.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, DURABLE_LIMIT)
-        if isinstance(to, Capability):
-            await self._wait_for_discovery(partial(self._agents.check_open, agent), to)
+        await self._wait_to_store(agent, to)
         return await self._store(agent.agent_id, to, data, options)
+
+    async def _wait_to_store(self, agent: Agent | None, to: int | Capability) -> None:
+        """Like ``_wait_until_known``, but a durable message to an id needs no receiver yet."""
+        if isinstance(to, Capability):
+            await self._wait_until_known(agent, to)
+        elif agent is not None:
+            await self._confirm_id(agent, to, inf)
 
     async def _store(
         self, from_agent: int, to: int | Capability, payload: bytes, options: SendOptions, sealed_for: int | None = None
@@ -500,8 +511,7 @@ class MessageSender:
         data = checked_payload(message.payload, ATTACHMENT_BYTES, DURABLE_LIMIT)
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         from_agent = message.from_agent
-        if isinstance(to, Capability):
-            await self._wait_for_discovery(self._agents.check_joined, to)
+        await self._wait_to_store(self._agents.by_id.get(from_agent), to)
         receipt = await self._store(from_agent, to, data, replace(options, is_durable=True))
         return await self._pacer.flush(receipt) if should_flush else receipt
 
@@ -512,13 +522,18 @@ class MessageSender:
         to = message.to_agent
         label = checked_label(message)
         options = SendOptions(message.message_type, message.priority, message.ttl, message.encoding)
+        if from_agent in self._agents.by_id and not self._agents.by_id[from_agent].claim.is_confirmed:
+            if to is None:
+                await self.confirm_publisher(self._agents.by_id[from_agent], may_wait=True)
+            else:
+                options = await self._options_after_discovery(self._agents.by_id[from_agent], to, options)
         trace = self._tracing.headers() if self._tracing.is_on else None
         if to is None:
             data = checked_payload(message.payload, self._max_message_bytes)
             receipt = await self._groups.broadcast_message(from_agent, data, options, label)
         elif isinstance(to, Capability):
             data = checked_payload(message.payload, self._max_message_bytes)
-            options = await self._options_after_discovery(self._agents.check_joined, to, options)
+            options = await self._options_after_discovery(None, to, options)
             receipt = await self._send_by_capability(from_agent, self._agents.check_joined, to, data, options, label)
         elif sent := self._message_routes.try_send(from_agent, to, message.payload, options, trace, label):
             receipt = sent
@@ -560,33 +575,60 @@ class MessageSender:
         if sending_items is not None:
             await sending_items
 
-    # -- finding an agent's node ---------------------------------------------------------------------------------------
+    # -- waiting for the registry --------------------------------------------------------------------------------------
 
-    async def _wait_for_discovery(
-        self, check_open: Callable[[], None], to: int | Capability, timeout_s: float = inf
-    ) -> float:
-        """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
+    async def _wait_until_known(self, agent: Agent | None, to: int | Capability, timeout_s: float = inf) -> float:
+        """Wait until a new node has discovered the destination ``to``, and ``agent`` owns its id. Returns the seconds.
 
-        The node stops looking once every peer has announced its agents. ``check_open`` raises an error if the sender
-        was closed meanwhile.
+        The node stops looking once every peer has announced its agents. ``agent`` is None if the node itself sends.
+        Raises ``AgentExists``, or an error if the sender was closed meanwhile.
         """
         check_destination(to)
-        if self._initial_sync.is_synced or to in self._homes.unlisted:
+        needs_discovery = not (self._initial_sync.is_synced or to in self._homes.unlisted)
+        if not needs_discovery and (agent is None or agent.claim.is_confirmed):
             return 0.0
-        began = self._runtime.clock()
-        await self._initial_sync.wait_for_agent(to, timeout_s)
-        check_open()
-        return self._runtime.clock() - began
+        clock = self._runtime.clock
+        began = clock()
+        if needs_discovery:
+            await self._initial_sync.wait_for_agent(to, timeout_s)
+        if agent is None:
+            self._agents.check_joined()
+        else:
+            await self._confirm_id(agent, to, timeout_s - (clock() - began))
+        return clock() - began
 
     async def _options_after_discovery(
-        self, check_open: Callable[[], None], to: int | Capability, options: SendOptions
+        self, agent: Agent | None, to: int | Capability, options: SendOptions
     ) -> SendOptions:
-        """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
+        """``_wait_until_known`` within a message's TTL. Returns the options with the TTL that is left."""
         ttl_ms = options.ttl_ms
-        waited_s = await self._wait_for_discovery(check_open, to, ttl_ms / 1000 if ttl_ms else inf)
-        if ttl_ms and waited_s:
-            return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
+        waited_ms = int(1000 * await self._wait_until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf))
+        if ttl_ms and waited_ms:
+            return replace(options, ttl_ms=max(1, ttl_ms - waited_ms))
         return options
+
+    async def confirm_publisher(self, agent: Agent, *, may_wait: bool) -> None:
+        """Check that an agent is open, and owns its id. Raises ``AgentExists``."""
+        self._agents.check_open(agent)
+        if agent.is_lasting:
+            # A node's first publication would wait for this anyway.
+            await self._initial_sync.wait_until_complete()
+        await self._confirm_id(agent, None, inf if may_wait else 0.0)
+
+    async def _confirm_id(self, agent: Agent, to: int | Capability | None, timeout_s: float) -> None:
+        """Let an agent send unchecked until the mesh changes, if it is open and owns its id. Raises ``AgentExists``."""
+        self._agents.check_open(agent)
+        if agent.claim.is_confirmed:
+            return
+        if agent.is_lasting:
+            # This node accepts all messages of its own agents, so a program that only talks to itself may run twice.
+            is_local = type(to) is int and to in self._agents.by_id
+            if is_local and not self._claims.is_settled(agent.claim):
+                return
+            await self._claims.check(agent.claim, timeout_s)
+            self._agents.check_open(agent)
+        agent.claim.is_confirmed = True
+        self._agents_with_routes[agent] = None
 
     def _is_current(self, outbox: Outbox) -> bool:
         """Whether the outbox is still in use. A link is replaced when its session ends."""

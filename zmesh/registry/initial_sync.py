@@ -167,6 +167,10 @@ class InitialSync:
         """Whether the sync is complete and no node is still awaited. In a large mesh, that can outlast the timeout."""
         return self.is_complete() and not self._awaited()
 
+    def has_named_records(self) -> bool:
+        """Whether the registry lists all nodes that this node has heard of so far."""
+        return not self._awaited()
+
     def undiscovered(self) -> set[str]:
         """The names or addresses of nodes that are known to run, but whose agents are not in the registry."""
         if self._stalled is None:

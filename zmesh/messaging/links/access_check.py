@@ -20,7 +20,7 @@ from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.mailboxes.table import UNKNOWN_S
 from zmesh.messaging.outbox import Origin, Outbox
-from zmesh.messaging.pending_requests import REFUSED
+from zmesh.messaging.pending_requests import AGENT_EXISTS, REFUSED
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
@@ -158,7 +158,9 @@ class MessageAccessCheck:
         text = self._access.explain_message(
             outbox.origin.node_id, record_group.from_agent, record_group.to_agent, group
         )
-        self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
+        is_id_shared = self._access.explain_shared_id(outbox.origin.node_id, record_group.from_agent)
+        error_type = AGENT_EXISTS if is_id_shared else REFUSED
+        self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, error_type, text)
 
     def _check_waiting(self, now: float) -> float:
         """Decide on the records whose sender is known by now, and refuse those that have waited too long."""

@@ -59,7 +59,7 @@ class LossCause(enum.StrEnum):
     LAGGING_SUBSCRIBER = "lagging_subscriber"
     """This node published the message while a subscriber lagged too far behind."""
     REFUSED = "refused"
-    """The access policy does not allow the message."""
+    """The access policy does not allow the message, or another node owns its sender's id."""
     SUPERSEDED = "superseded"
     """A newer message replaced the message, for a subscriber with ``newest=True``."""
     TOO_LARGE = "too_large"
@@ -93,7 +93,7 @@ ADVICE: Final[dict[str, str]] = {
         "subscribers were not affected"
     ),
     LossCause.TOO_LARGE: "give all nodes the same max_message_bytes",
-    LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
+    LossCause.REFUSED: "'zmesh audit' lists the machines whose messages were refused",
 }
 
 

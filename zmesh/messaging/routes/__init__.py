@@ -6,6 +6,7 @@ open, and nodes that are late with their acknowledgements. Routes are cached unt
 
 - ``router``: the candidates for each capability, their load and their circuit breakers.
 - ``homes``: the node and the outbox of an agent id.
+- ``id_claims``: whether an agent may send, or another node owns its id.
 - ``appender``: the wait for room in a route's outbox.
 - ``cache``: the cached routes of an agent, which are the fast path of ``Agent.send``.
 - ``addresses``: whether the agent that has an id now matches the address of a waiting message.

@@ -27,6 +27,7 @@ from zmesh.messaging.pending_requests import FollowedRequest, is_callers_error, 
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.progress import OnProgress
+from zmesh.messaging.routes.id_claims import IdClaim
 from zmesh.messaging.routes.readiness import Readiness, not_ready
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, RESTARTS_TIMEOUT, SlotRequester
@@ -137,7 +138,7 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
 
 
 # A node that has just started does not know all agents yet. An ``UntilKnown`` function takes a destination and a
-# timeout, and waits until the node knows that destination. It returns the number of seconds that it waited.
+# timeout, and waits until the node knows that destination, and the sender owns its id. It returns the seconds waited.
 UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
 
 
@@ -154,7 +155,7 @@ class Requester:
 
     def __init__(
         self,
-        agent_id: int,
+        claim: IdClaim,
         plane: DataPlane,
         router: Router,
         slot_requester: SlotRequester,
@@ -164,12 +165,13 @@ class Requester:
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
     ) -> None:
-        """Create a requester for the agent ``agent_id``.
+        """Create a requester for the agent that has this ``claim``.
 
         The callback ``outbox_to`` takes a receiver's id, and returns the outbox for that receiver. As a side effect,
         the callback must arrange for ``self.routes`` to be cleared when the mesh changes.
         """
-        self.agent_id = agent_id
+        self.agent_id = claim.agent_id
+        self._claim = claim
         # Routes are cached by (agent id, settings, TTL in ms, whether a job sends), until the mesh changes.
         self.routes: BoundedCache[tuple[int, RequestSettings, int, bool], Route] = BoundedCache(MAX_ROUTES)
         self.runtime = plane.runtime
@@ -264,7 +266,7 @@ class Requester:
         requests = self.requests
         wait_s = min(timeout_s, settings.idle_s)
         began = requests.clock()
-        if not self._initial_sync.is_synced:
+        if not (self._claim.is_confirmed and self._initial_sync.is_synced):
             self._check_open()
             wait_s -= await self.until_known(to, wait_s)
         remaining_s = timeout_s
@@ -398,7 +400,7 @@ class Requester:
         clock = self.requests.clock
         deadline = clock() + timeout_s
         remaining_s = timeout_s
-        if not self._initial_sync.is_synced:
+        if not (self._claim.is_confirmed and self._initial_sync.is_synced):
             remaining_s -= await self.until_known(to, remaining_s)
         tried: list[Destination] = []
         earlier_error: PeerLost | UnknownAgent | None = None

@@ -733,11 +733,29 @@ class AccessControl:
             f"overflow=Overflow.BLOCK, which makes publishers wait: {remedy}"
         )
 
+    def explain_shared_id(self, node_id: str, agent_id: int) -> str:
+        """Why a node may not send with this agent id, or "" if no other node owns the id."""
+        if not self._belongs_to_other_node(node_id, agent_id):
+            return ""
+        return (
+            f"node {node_id} cannot send as agent {agent_id}, because node {self._directory.home_of(agent_id)} has "
+            "registered that id first: stop the other program, or give each agent its own id"
+        )
+
+    def explain_publisher(self, node_id: str, agent_id: int) -> str:
+        """Why an event or a broadcast is refused for which ``may_publish`` is not true."""
+        return self.explain_shared_id(node_id, agent_id) or (
+            "the policy does not allow the sending agent to publish to this group: 'zmesh policy explain' shows which "
+            "rule would"
+        )
+
     def explain_message(self, node_id: str, from_agent: int, to_agent: int, group: str | None = None) -> str:
         """Why a message for an agent of this node is refused, which was published to ``group`` if there is one."""
         policy = self.enforced
         if self.is_suspended:
             return SUSPENDED
+        if reason := self.explain_shared_id(node_id, from_agent):
+            return reason
         if not group or policy is None:
             return explain_refused_message(node_id, to_agent)
         if node_id != self._own_node_id and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
