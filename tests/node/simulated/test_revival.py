@@ -258,7 +258,7 @@ async def test_quorum_continues_after_the_only_replica_is_killed(mesh):
 @pytest.mark.parametrize("first_send_s", [0.5, 10])
 @pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, QUORUM])
 @directed
-async def test_revival_after_a_kill_loses_no_message_for_the_restarting_agent(mesh, level, first_send_s):
+async def test_revival_after_a_kill_does_not_end_the_wait_for_the_restarting_agent(mesh, level, first_send_s):
     desk = SimulatedMachine(mesh, "desk")
     worker = await start(mesh, desk)
     await worker.agent(7)
@@ -268,14 +268,13 @@ async def test_revival_after_a_kill_loses_no_message_for_the_restarting_agent(me
     await asyncio.sleep(0.5)
     worker.host.kill()
     await asyncio.sleep(first_send_s)
-    for number in range(5):
-        await planner.call(sender.send, 7, b"%d" % number)
-        await asyncio.sleep(1)
+    sending = planner.call(sender.send, 7, b"1", wait_for_ready=True)
+    await asyncio.sleep(5)
     assert revived(desk) == ["desk"] * (level is QUORUM)
     received = []
     await (await start(mesh, desk)).agent(7, handler=lambda message: received.append(int(message.payload)))
-    await asyncio.sleep(2)
-    assert received == list(range(5))
+    await planner.call((await sending).handled)
+    assert received == [1]
 
 
 @pytest.mark.parametrize("has_sibling", [False, True])

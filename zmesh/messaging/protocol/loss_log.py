@@ -93,7 +93,7 @@ ADVICE: Final[dict[str, str]] = {
         "subscribers were not affected"
     ),
     LossCause.TOO_LARGE: "give all nodes the same max_message_bytes",
-    LossCause.REFUSED: "'zmesh audit' lists the machines whose messages were refused",
+    LossCause.REFUSED: "'zmesh audit search' lists the refusals of each machine",
 }
 
 

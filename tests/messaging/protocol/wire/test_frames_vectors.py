@@ -41,7 +41,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (28, 9)
+    assert (len(FRAMES), len(TOPICS)) == (29, 9)
     assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (45, 13, 4)
 
 
