@@ -116,8 +116,7 @@ class Bench:
     async def read(self, count: int) -> None:
         while count and self.is_read and self.mailbox.queued:
             reading = asyncio.ensure_future(self.mailbox.reader.next_message())
-            for _ in range(3):
-                await asyncio.sleep(0)
+            await until(lambda: reading.done() or not self.mailbox.queued, "the reader has had its turn")  # noqa: B023
             count -= 1
             if not reading.cancel():
                 self.handled += 1  # else all that was left had expired

@@ -1,6 +1,7 @@
 """TTL, priority, overflow and deadlines hold for a handler that blocks the event loop."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -14,6 +15,7 @@ directed = partial(support.directed, longest_s=4000)
 ARM = 2
 CRITICAL = MessagePriority.CRITICAL
 STYLES = ["plain", "computes", "computes and awaits", "awaits and computes"]
+LOOPS = ["loop", "loop that awaits"]
 
 
 class Robot:
@@ -34,7 +36,12 @@ class Robot:
         self.desk = self.node if is_local else await self.mesh.node("desk")
         self.sender = await self.desk.agent(1, handler=lambda message: None)
         for agent_id in agents:
-            self.agent = await self.node.agent(agent_id, handler=self.work if style == "plain" else self.run, **options)
+            if style in LOOPS:
+                self.agent = await self.node.agent(agent_id, **options)
+                self.node.call(self.read, self.agent)
+            else:
+                handler = self.work if style == "plain" else self.run
+                self.agent = await self.node.agent(agent_id, handler=handler, **options)
             await self.node.call(self.agent.join_group, "arms")
             await self.desk.call(self.desk.network.registry.wait_for_agent, agent_id)
         await asyncio.sleep(2.0)
@@ -49,8 +56,12 @@ class Robot:
         if self.style == "awaits and computes":
             await asyncio.sleep(0)
         self.work(message)
-        if self.style == "computes and awaits":
+        if self.style in ("computes and awaits", "loop that awaits"):
             await asyncio.sleep(0)
+
+    async def read(self, agent):
+        async for message in agent:
+            await self.run(message)
 
     def send(self, *payloads, kind="direct", to=(ARM,), after_s=0.0, **options):
         """Send the payloads in one frame, to each of the agents in turn."""
@@ -101,7 +112,7 @@ def moves(count):
 
 
 @pytest.mark.parametrize("call_s", [0.002, 0.2, 2.0])
-@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("style", STYLES + LOOPS)
 @directed
 async def test_an_urgent_message_overtakes_a_stream_and_nothing_is_lost(mesh, style, call_s):
     # Calls that block after an ``await`` are started one by one only from 5 ms on.
@@ -114,9 +125,10 @@ async def test_an_urgent_message_overtakes_a_stream_and_nothing_is_lost(mesh, st
 
 @pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("kind", ["direct", "group", "broadcast", "durable"])
+@pytest.mark.parametrize("style", ["plain", "loop"])
 @directed
-async def test_an_urgent_message_overtakes_the_rest_of_a_frame(mesh, kind, is_local):
-    robot = await Robot(mesh).start(is_local=is_local)
+async def test_an_urgent_message_overtakes_the_rest_of_a_frame(mesh, style, kind, is_local):
+    robot = await Robot(mesh).start(style, is_local)
     robot.send(*["quick"] * 100, *moves(20), kind=kind)
     assert await robot.calls_before_stop(0.5, kind="group" if kind == "group" else "direct") <= 2
     await robot.until_called(121)
@@ -131,7 +143,7 @@ async def test_an_urgent_message_overtakes_after_a_flood_of_quick_calls(mesh, st
     assert await robot.calls_before_stop(0.1) <= 2
 
 
-@pytest.mark.parametrize("style", STYLES[:3])
+@pytest.mark.parametrize("style", [*STYLES[:3], "loop"])
 @directed
 async def test_an_urgent_message_does_not_wait_for_each_blocking_agent_of_its_node(mesh, style):
     agents = range(ARM, ARM + 6)
@@ -139,7 +151,8 @@ async def test_an_urgent_message_does_not_wait_for_each_blocking_agent_of_its_no
     robot.send(*["quick"] * 12, to=agents)
     await asyncio.sleep(1.0)
     robot.send(*moves(60), to=agents)
-    assert await robot.calls_before_stop(1.5) <= 2
+    # A loop shows only in its second call that it blocks.
+    assert await robot.calls_before_stop(3.0 if style == "loop" else 1.5) <= 2
 
 
 @directed
@@ -158,6 +171,23 @@ async def test_new_messages_for_idle_blocking_agents_wait_behind_an_urgent_one(m
         robot.send("move", to=[agent_id])
         robot.send("move", to=[agent_id], after_s=2.0 + 0.01 * number)
     assert await robot.calls_before_stop(2.1) == 0
+
+
+@directed
+async def test_a_loop_that_polls_without_waiting_gets_its_messages(mesh):
+    robot = await Robot(mesh).start(agents=())
+    agent = await robot.node.agent(ARM)
+    await robot.send(*moves(5), wait_for_ready=True)
+
+    async def poll():
+        await asyncio.sleep(0.1)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                robot.work(await anext(agent))
+
+    for _ in range(6):
+        await robot.node.call(poll)
+    assert robot.payloads == moves(5)
 
 
 @directed
@@ -206,7 +236,7 @@ async def test_calls_that_only_wait_start_together_again_after_calls_that_blocke
 # -- TTLs and deadlines ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("style", [*STYLES, "loop"])
 @directed
 async def test_commands_expire_behind_a_blocking_handler(mesh, style):
     robot = await Robot(mesh).start(style)
@@ -373,6 +403,12 @@ async def test_a_blocking_subscriber_sets_its_publishers_pace_in_short_waits(mes
     assert call_s / 2 < max(waits_s) < longest_wait_s
 
 
+@directed
+async def test_a_blocking_loop_sets_its_publishers_pace_in_short_waits(mesh):
+    robot = await blocking_robot(mesh, 0.02).start("loop")
+    assert max(await publish_beside_a_quick_subscriber(robot, 100, 1000, interval_s=0.003)) < 0.7
+
+
 @pytest.mark.parametrize(
     ("call_s", "size", "count"), [(1.0, 50_000, 200), pytest.param(8.0, 1_000_000, 160, marks=pytest.mark.slow)]
 )
@@ -453,9 +489,10 @@ async def test_messages_that_wait_only_for_their_turn_are_handled_before_a_stop(
 
 @pytest.mark.parametrize("call_s", [0.02, 0.2, 1.0])
 @pytest.mark.parametrize("ending", ["leave", "close"])
+@pytest.mark.parametrize("style", ["plain", "loop"])
 @directed
-async def test_a_blocking_handler_continues_its_backlog_for_five_seconds_of_a_stop(mesh, ending, call_s):
-    robot = await Robot(mesh, call_s).start()
+async def test_a_blocking_handler_continues_its_backlog_for_five_seconds_of_a_stop(mesh, style, ending, call_s):
+    robot = await Robot(mesh, call_s).start(style)
     robot.send(*moves(400))
     await asyncio.sleep(0.5)
     began_at = mesh.now
@@ -464,9 +501,10 @@ async def test_a_blocking_handler_continues_its_backlog_for_five_seconds_of_a_st
     assert 5 - call_s <= last_call_at - began_at <= 5 + 2 * call_s
 
 
+@pytest.mark.parametrize("style", ["plain", "loop"])
 @directed
-async def test_closing_an_agent_does_not_wait_for_later_messages(mesh):
-    robot = await Robot(mesh).start()
+async def test_closing_an_agent_does_not_wait_for_later_messages(mesh, style):
+    robot = await Robot(mesh).start(style)
     robot.stream(100)
     await asyncio.sleep(0.5)
     await robot.node.call(robot.agent.close)

@@ -94,6 +94,7 @@ class Mailbox:
             statistics,
             losses,
             handlers.turn_scheduler,
+            self.turns,
             has_handler=handler is not None,
         )
 
@@ -112,19 +113,22 @@ class Mailbox:
 
     @property
     def is_about_to_start(self) -> bool:
-        """Whether waiting messages will get a handler even if none of the running handlers returns."""
+        """Whether waiting messages will be taken even if no running handler returns, and no loop ends a wait."""
+        if self.runner.handler is None:
+            return bool(self.backlog) and (self.turns.is_held or self.reader.is_in_turn)
         return bool(self.backlog) and not self.calls.is_saturated
 
     @property
     def takes_turns(self) -> bool:
         """Whether a new message would wait only because a call has blocked the event loop, and not for a slot."""
         needs_slot = self.turns.blocks_after_await and self.backlog.load >= self.calls.concurrency - self.running
-        return self.turns.is_held and not self.calls.is_saturated and not needs_slot
+        has_blocked = self.turns.is_held and self.turns.calls_to_watch > 0
+        return has_blocked and not self.calls.is_saturated and not needs_slot
 
     @property
     def is_waiting_for_turn(self) -> bool:
         """Whether messages wait only because a call has blocked the event loop."""
-        return self.turns.is_held and self.is_about_to_start
+        return (self.turns.is_held or self.reader.is_in_turn) and self.is_about_to_start
 
     @property
     def is_paused(self) -> bool:
@@ -183,7 +187,10 @@ class Mailbox:
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
             holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
-            self.reader.wake()
+            if is_held:
+                self.turns.prioritize(batch.priority)
+            else:
+                self.reader.wake()
         else:
             count = batch.left
             holding_credit = self.runner.start(batch)
@@ -205,6 +212,9 @@ class Mailbox:
     def _take_turn(self) -> None:
         """Continue with the backlog, now that the messages that arrived during a slow call are in it."""
         self.calls.stalled_since = None
+        if self.runner.handler is None:
+            self.reader.begin_turn()
+            return
         if self.drops and self.turns.is_blocking:
             self.backlog.drop_excess()
         if not self.runner.schedule.is_scheduled:
@@ -219,8 +229,11 @@ class Mailbox:
         """Whether messages may exceed the mailbox's limit, because they wait only for its next turn.
 
         They would otherwise wait in the socket, so no sender is paused for them. They are dropped only if the handler
-        is known to block, so that a quick one gets a whole burst.
+        is known to block, so that a quick one gets a whole burst. A loop may stop reading at any time, so its limit
+        always applies.
         """
+        if self.runner.handler is None:
+            return False
         return self.turns.is_held and not self.calls.is_saturated and not (self.drops and self.turns.is_blocking)
 
     # -- stalls --------------------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from zmesh.messaging.mailboxes.handlers import (
     describe_expected,
     for_log,
 )
-from zmesh.messaging.mailboxes.turns import TurnScheduler
+from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns, TurnScheduler
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.protocol.durable.effects import UNDECODABLE
 
@@ -38,7 +38,12 @@ MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the olde
 
 
 class BacklogReader:
-    """Hands the messages of a backlog to the tasks that iterate over the agent, and tracks the answers they owe."""
+    """Hands the messages of a backlog to the tasks that iterate over the agent, and tracks the answers they owe.
+
+    A loop that blocks takes ``Turns`` like a handler: its body, up to its next request for a message, counts as a call.
+    A slow body has certainly blocked if it ``is_in_turn``: the event loop has run nothing else since the turn began.
+    Any other may only have waited in an ``await``.
+    """
 
     def __init__(
         self,
@@ -49,6 +54,7 @@ class BacklogReader:
         statistics: Counters,
         losses: Losses,
         scheduler: TurnScheduler,
+        turns: Turns,
         *,
         has_handler: bool,
     ) -> None:
@@ -61,6 +67,10 @@ class BacklogReader:
         self._watched = losses.watched
         self._scheduler = scheduler
         self._clock = scheduler.clock
+        self._turns = turns
+        self.is_in_turn = False
+        # A reader has given up waiting for its turn. It polls with a timeout, which every later turn could exceed too.
+        self._is_polled = False
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
         self._unconfirmed = UnconfirmedMessages(self.reply, answers.failure)
@@ -71,9 +81,14 @@ class BacklogReader:
         """The next message for an iterating reader; None once the agent is closed."""
         self._unconfirmed.finish_previous()
         # Tell any source of messages that is waiting for this agent that it can take another one.
-        self._backlog.notify_ready()
+        if self._backlog.on_ready is not None:
+            self._backlog.notify_ready()
+        batches = self._backlog.batches
+        turns = self._turns
+        if self._clock() > turns.check_at:
+            self._check_turn()
         while True:
-            while self._backlog:
+            while batches.length and not turns.is_held:
                 batch = self._backlog.first()
                 message = self._take_next_wanted(batch)
                 if message is None:
@@ -96,10 +111,36 @@ class BacklogReader:
             try:
                 await wakeup
             except asyncio.CancelledError:
+                self._is_polled |= turns.is_held
                 was_woken = not wakeup.cancelled()
                 if was_woken:
                     self.wake()  # Another reader must take the message that this one was woken for.
                 raise
+            turns.check_at = self._clock() + CHECK_INTERVAL_S
+            if turns.calls_to_watch:
+                turns.count_calls(1)
+
+    def _check_turn(self) -> None:
+        if self.is_in_turn:
+            self._turns.check()
+            return
+        if self._is_polled:
+            self._turns.may_have_blocked()
+        else:
+            self._turns.check_uncertain()
+        if not self._turns.is_held:
+            self.begin_turn()
+
+    def begin_turn(self) -> None:
+        """Let the readers continue, and time them until the event loop runs something else."""
+        if self._backlog:
+            self.wake()
+        self._turns.sent_below = self._scheduler.local.next_record
+        self.is_in_turn = True
+        self._scheduler.loop.call_soon(self._end_turn)
+
+    def _end_turn(self) -> None:
+        self.is_in_turn = False
 
     def _take_next_wanted(self, batch: Batch) -> AgentMessage | None:
         """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left.

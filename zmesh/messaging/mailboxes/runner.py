@@ -184,6 +184,8 @@ class HandlerRunner:
         if rest_must_wait and not (batch.is_durable and turns.is_held):
             batch.messages = unfiltered_messages  # The backlog does its own check for expired messages.
             self._backlog.put_back(batch)
+            if turns.is_held:
+                turns.prioritize(batch.priority)
         else:
             batch.left = 0
         if turns.calls_to_watch:

@@ -98,8 +98,8 @@ class HandlerStop:
         self._interval_s = POLL_INTERVAL.first_s
         self._is_logged = False
 
-        stopping = [mailbox for mailbox in ([only] if only else mailboxes.values()) if mailbox.has_handler]
-        self._agents = {mailbox.agent_id: _StoppingAgent(mailbox) for mailbox in stopping}
+        stopping = [only] if only else list(mailboxes.values())
+        self._agents = {mailbox.agent_id: _StoppingAgent(mailbox) for mailbox in stopping if mailbox.has_handler}
         for agent in self._agents.values():
             mailbox = agent.mailbox
             mailbox.unsubscribe()
@@ -108,6 +108,12 @@ class HandlerStop:
                 agent.accepted_end = mailbox.delivered
             if mailbox.backlog and not self._continues_backlog(mailbox):
                 self._drop_backlog(agent)
+        # A loop that blocks continues its backlog too, up to this position, but only while it takes turns.
+        self._loop_ends = {
+            mailbox: mailbox.delivered
+            for mailbox in stopping
+            if not mailbox.has_handler and mailbox.is_waiting_for_turn
+        }
         # These agents had awaited work at the last poll, and at the one before. A handler's last message is delivered
         # after its end, so an agent must be idle at two polls.
         self._busy = self._find_busy()
@@ -157,6 +163,10 @@ class HandlerStop:
             backlog = () if agent.mailbox.is_paused else agent.mailbox.backlog
             if any(batch.position < agent.accepted_end or batch.position in agent.follow_ups for batch in backlog):
                 busy.add(agent_id)
+        if self._clock() < self._began_at + self._limits.backlog_s:
+            for mailbox, end in self._loop_ends.items():
+                if mailbox.is_waiting_for_turn and any(batch.position < end for batch in mailbox.backlog):
+                    busy.add(mailbox.agent_id)
         return busy
 
     def _is_awaited(self, call: RunningHandler) -> bool:

@@ -1,4 +1,4 @@
-"""Lets handlers that block the event loop take turns with the node's sockets.
+"""Lets handlers and ``async for`` loops that block the event loop take turns with the node's sockets.
 
 A handler is called while its frame is read. If it blocks, later messages collect in the socket, which knows no TTL,
 priority or overflow. So after each slow call, the mailbox is *held*: it starts no handler, and queues what arrives.
@@ -8,13 +8,14 @@ Once the event loop has read the sockets, the mailbox gets its next *turn*, whic
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Protocol
 
 from zmesh.base.statistics import Counters
 from zmesh.messaging.mailboxes.batches import Batch
-from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, NORMAL, PriorityQueue
+from zmesh.messaging.protocol.backpressure import CRITICAL, FAIRNESS_INTERVAL, NORMAL, PriorityQueue
 from zmesh.messaging.socket_waits import SocketWaits
 
 # A call is slow if it overruns a check by this long. Checks are equally far apart, so that a quick call needs only one
@@ -32,6 +33,10 @@ RECENT_CALLS: Final = 16
 QUIET_TICKS: Final = 4
 # If a handler blocks after an ``await``, the next call waits at most this long for it to do so.
 MAX_START_GAP_S: Final = 0.05
+# After a slow call that may only have waited, the sockets are read for at most this share of its duration, and for at
+# most this long. A flood therefore hardly slows a loop that awaits its work.
+UNCERTAIN_READ_SHARE: Final = 0.1
+MAX_UNCERTAIN_READ_S: Final = 0.02
 # A simulated node gets its input only when time passes.
 SIMULATED_TICK_S: Final = 1e-6
 
@@ -56,7 +61,10 @@ class TurnScheduler:
         self._statistics = statistics
         self._tick_s = SIMULATED_TICK_S if getattr(loop, "is_simulated", False) else 0.0
         # ``_tick`` is scheduled whenever this ordered set is not empty.
-        self.waiting: dict[Turns, None] = {}
+        # Unlike a ``dict``, an ``OrderedDict`` finds its first key in constant time after many deletions.
+        self.waiting: OrderedDict[Turns, None] = OrderedDict()
+        # A waiting mailbox with urgent messages is also listed under their priority. The highest comes first.
+        self._urgent = {priority: OrderedDict[Turns, None]() for priority in range(CRITICAL, NORMAL, -1)}
         # If the event loop has not run its timers by this time, ``send_notice`` must tell the publishers that this node
         # is only busy. ``BusyNotices`` sets the function, and the time is infinite until a published frame arrives.
         self.notice_due_at = inf
@@ -79,14 +87,21 @@ class TurnScheduler:
         if not self.waiting:
             self.loop.call_later(self._tick_s, self._tick)
         self.waiting[turns] = None
+        self.prioritize(turns, turns.urgency())
 
-    def read_sockets(self, blocked_s: float) -> None:
-        """Delay the next turn until the sockets are empty, but in a flood only for as long as the last call took."""
-        now = self.clock()
+    def prioritize(self, turns: Turns, priority: int) -> None:
+        """Let a waiting mailbox go ahead if ``priority`` is above ``NORMAL``. Other mailboxes alternate."""
+        if priority > NORMAL and turns in self.waiting:
+            self._urgent[priority][turns] = None
+
+    def record_stall(self, blocked_s: float) -> None:
         # The call need not have delayed a timer, which is the only other sign of a stall.
-        self._socket_waits.record_stall(now, blocked_s)
+        self._socket_waits.record_stall(self.clock(), blocked_s)
+
+    def read_sockets(self, limit_s: float) -> None:
+        """Delay the next turn until the sockets are empty, but in a flood only for ``limit_s``."""
         self._quiet_ticks_left = QUIET_TICKS
-        self._read_until = now + blocked_s
+        self._read_until = self.clock() + limit_s
 
     def _tick(self) -> None:
         arrivals = self._statistics.frames_received + self._statistics.messages_delivered
@@ -97,14 +112,22 @@ class TurnScheduler:
             self.loop.call_later(self._tick_s, self._tick)
             return
 
-        self._turn_count += 1
-        turns = next(iter(self.waiting))
-        if self._turn_count % FAIRNESS_INTERVAL:
-            turns = max(self.waiting, key=Turns.urgency)
-        del self.waiting[turns]
+        turns = self._take_next()
         if self.waiting:
             self.loop.call_later(self._tick_s, self._tick)
         turns.begin()
+
+    def _take_next(self) -> Turns:
+        """Take the most urgent mailbox. So that none starves, some turns go to the one that has waited longest."""
+        self._turn_count += 1
+        candidates = self.waiting
+        if self._turn_count % FAIRNESS_INTERVAL:
+            candidates = next(filter(None, self._urgent.values()), self.waiting)
+        turns = next(iter(candidates))
+        del self.waiting[turns]
+        for urgent in self._urgent.values():
+            urgent.pop(turns, None)
+        return turns
 
 
 class Turns:
@@ -126,7 +149,7 @@ class Turns:
         self.sent_below = 0
         self.is_held = False
         self.is_blocking = False
-        # After this many further calls, the last slow one is forgotten. It is never 0 while the mailbox is held.
+        # After this many further calls, the last slow one is forgotten. Only ``check_uncertain`` holds at 0.
         self.calls_to_watch = 0
         self._has_blocked = False
         self._last_slow_at = -inf
@@ -156,6 +179,7 @@ class Turns:
         self.calls_to_watch = RECENT_CALLS
         if is_isolated and elapsed_s < MAX_OVERLOOKED_S and not self._is_in_later_step:
             return False
+        self._scheduler.record_stall(elapsed_s)
         self._scheduler.read_sockets(elapsed_s)
         self._wait_for_turn()
         return True
@@ -168,6 +192,13 @@ class Turns:
         is_late = now > self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
         return is_late
+
+    def check_uncertain(self) -> None:
+        """Hold the mailbox briefly if a call was slow that may only have waited, unless the sockets get read anyway."""
+        elapsed_s = self._clock() - self.check_at
+        if self.may_have_blocked() and not self._scheduler.waiting:
+            self._scheduler.read_sockets(min(UNCERTAIN_READ_SHARE * elapsed_s, MAX_UNCERTAIN_READ_S))
+            self._wait_for_turn()
 
     def run_step(self, send: Callable[[None], Any], value: None) -> Any:
         """Resume a suspended handler with its coroutine's ``send``, and time that step."""
@@ -226,8 +257,12 @@ class Turns:
         self._scheduler.add(self)
 
     def urgency(self) -> int:
-        """The highest waiting priority. Those up to ``NORMAL`` count as equal, so that their mailboxes alternate."""
-        return max(NORMAL, next((batch.priority for batch in self._queue), NORMAL))
+        """The highest priority among the waiting messages."""
+        return next((batch.priority for batch in self._queue), NORMAL)
+
+    def prioritize(self, priority: int) -> None:
+        """Call this after adding messages to the backlog of a held mailbox."""
+        self._scheduler.prioritize(self, priority)
 
     def begin(self) -> None:
         self.is_held = False
