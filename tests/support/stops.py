@@ -1,8 +1,9 @@
-"""The three ways in which a simulated program of ``directed.py`` can end."""
+"""The ways in which a simulated program of ``directed.py`` can end."""
 
 import asyncio
 from contextlib import suppress
 
+from zmesh.base.process.loop import Termination
 from zmesh.tools import node_lifecycle
 from zmesh.tools.framework.terminal import StopRequest
 from zmesh.tools.node_agents import Application
@@ -12,10 +13,17 @@ async def normally(network):
     await network.leave_network()
 
 
-async def by_ctrl_c(network):
+async def by_ctrl_c(network, leave=normally):
     asyncio.current_task().cancel()
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(0)
+    await leave(network)
+
+
+async def by_sigterm(network):
+    termination = Termination()
+    termination.install()
+    termination.is_signalled = True
     await network.leave_network()
 
 

@@ -45,6 +45,8 @@ DESCRIPTION_HASH_KEY = "function"
 ACTOR_KEY = "function.actor"
 # This metadata key marks the agent of a gateway client that has lost its connection. Callers then prefer other agents.
 UNREACHABLE_KEY = "zmesh.unreachable"
+# This metadata key marks an agent whose ``close`` waits for its handlers. ``wait_for_ready`` then waits for the next.
+CLOSING_KEY = "zmesh.closing"
 # This metadata key marks a stopping agent whose handlers have ended. Another agent with its id then gets its messages.
 STOPPED_KEY = "zmesh.stopped"
 # The built-in agent of a ``zmesh-node`` has this metadata key while the node runs startup code, or has no worker that

@@ -148,8 +148,9 @@ class GracePeriod:
         """Wait for the handlers and the other work. Returns how much of both still runs."""
         while self.has_time and (stop.is_waiting or count_other_work()):
             await stop.poll()
-            for agent in self._agent_manager.agents.by_id.values():
-                if agent.is_lasting and not stop.is_waiting_for(agent.agent_id):
+            for agent_id, agent in self._agent_manager.agents.by_id.items():
+                # An ``async for`` loop is not awaited, but may still read its backlog.
+                if agent.is_lasting and not (stop.is_waiting_for(agent_id) or self._mailboxes[agent_id].backlog):
                     self._agent_manager.yield_id(agent)
         return len(stop.awaited_calls()) + count_other_work()
 

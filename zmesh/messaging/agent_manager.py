@@ -9,7 +9,7 @@ from math import inf
 from random import Random
 from typing import Final
 
-from zmesh.base.model import DESCRIPTION_HASH_KEY, STOPPED_KEY, Overflow
+from zmesh.base.model import CLOSING_KEY, DESCRIPTION_HASH_KEY, STOPPED_KEY, Overflow
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import AgentRecord
@@ -228,7 +228,7 @@ class AgentManager:
         self._closing[agent_id] = asyncio.Event()
         try:
             await self._finish_handlers(mailbox)
-            await self._send_last_messages(agent)
+            await self._send_last_messages(agent, mailbox)
         finally:
             self._closing.pop(agent_id).set()
             if not mailbox.closed:
@@ -242,8 +242,9 @@ class AgentManager:
         if not stop.is_waiting:
             return
         self.health.set_leaving(mailbox.agent_id, is_on=True)
-        self.announce(mailbox.agent_id)
+        self.agents.by_id[mailbox.agent_id].metadata[CLOSING_KEY] = ""
         self.durable.serve(mailbox.agent_id, is_present=False)
+        stop.accept_arrivals_while_busy()
 
         # A task that a handler has started may be what that handler awaits, as in ``wait_for(agent.close(), 5)``.
         handlers = self._mailboxes.handlers
@@ -255,10 +256,11 @@ class AgentManager:
         for call in stop.awaited_calls():
             handlers.cancel(call, f"agent {mailbox.agent_id} was closed, and its handler did not end in time")
 
-    async def _send_last_messages(self, agent: Agent) -> None:
+    async def _send_last_messages(self, agent: Agent, mailbox: Mailbox) -> None:
         """Stay listed while a replacement takes the id, or else receivers would refuse the messages in flight."""
         if not self.yield_id(agent):
             return
+        mailbox.refuse_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_MESSAGES_S):
                 for link in [link for link in self._links.all() if link.unacknowledged and link.is_reachable]:

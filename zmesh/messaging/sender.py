@@ -414,6 +414,8 @@ class MessageSender:
         self, from_agent: int, to: int | Capability, payload: bytes, options: SendOptions, sealed_for: int | None = None
     ) -> Receipt:
         """Put a durable message into the journal. Its receiver is chosen here, unless it is ``sealed_for`` an agent."""
+        if self._durable.handed_over is not None:
+            await self._durable.handed_over.wait()
         target = ""  # A message without a target can go to no other agent.
         pin = None
         if isinstance(to, Capability):

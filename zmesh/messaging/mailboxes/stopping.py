@@ -119,6 +119,13 @@ class HandlerStop:
         self._busy = self._find_busy()
         self._recently_busy: set[int] = set()
 
+    def accept_arrivals_while_busy(self) -> None:
+        """Give senders ``arrivals_s`` to learn of a stop that sends no notices, as long as it waits anyway."""
+        self._have_arrived = lambda: not self._busy
+        for agent in self._agents.values():
+            if agent.accepted_end and not agent.mailbox.backlog:
+                agent.accepted_end = inf
+
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     @property

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from math import inf
 from typing import Final, TypeVar
 
-from zmesh.base.model import UNRESPONSIVE, Capability
+from zmesh.base.model import CLOSING_KEY, UNRESPONSIVE, Capability
 from zmesh.errors import NetworkError, PeerLost, RequestTimeout, UnknownAgent
 from zmesh.messaging.pending_requests import is_receiver_missing
 from zmesh.messaging.routes.router import Router
@@ -111,7 +111,7 @@ class Readiness:
         if isinstance(to, Capability):
             return self._router.has_active_agent(to)
         node_id = self._registry.home_of(to)
-        if node_id is None or self._registry.table.is_leaving_peer(node_id):
+        if node_id is None or self._why_leaving(to, node_id):
             return False
         return self._registry.table.nodes[node_id].status not in UNRESPONSIVE
 
@@ -131,8 +131,11 @@ class Readiness:
         return self._why_leaving(to, node_id)
 
     def _why_leaving(self, agent_id: int, node_id: str) -> str:
-        is_leaving = self._registry.table.is_leaving_peer(node_id)
-        return f"agent {agent_id} is on node {node_id}, which is leaving the mesh" if is_leaving else ""
+        if self._registry.table.is_leaving_peer(node_id):
+            return f"agent {agent_id} is on node {node_id}, which is leaving the mesh"
+        # An agent's own last work may still send to it.
+        is_closing = CLOSING_KEY in self._registry.agents_of(node_id)[agent_id].metadata
+        return f"agent {agent_id} is being closed" if is_closing and node_id != self._runtime.node_id else ""
 
 
 def unknown_agent(registry: Registry, agent_id: int) -> UnknownAgent:

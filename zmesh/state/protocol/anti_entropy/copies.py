@@ -322,6 +322,13 @@ class ShardCopy(Struct):
         peer = self.peers.get(node)
         return peer is not None and not peer.may_differ and peer.context.includes(self.shard.committed_context)
 
+    def lacks_only_later_writes(self, node: str, earlier: CausalContext) -> bool:
+        """Whether that node has all data committed here, except for this node's writes since the ``earlier`` state."""
+        peer = self.peers.get(node)
+        context = self.shard.committed_context
+        of_others = context.of_writers([writer for writer in context.replica_ids if writer != self.shard.replica_id])
+        return peer is not None and not peer.may_differ and all(map(peer.context.includes, (earlier, of_others)))
+
     def was_equal(self, node: str, epoch: int) -> bool:
         """Whether that node's last digest matches this copy. If its copy has changed since, it sends the next one."""
         peer = self.peers.get(node)

@@ -410,10 +410,19 @@ class AntiEntropy:
             self.digests.compare(node, copies)
         return self._effects.take()
 
-    def has_handed_over(self, is_up: Callable[[str], bool]) -> bool:
-        """Whether no connected replica lacks data of this node."""
-        lacking = (node for copy in self.copies.values() for node in copy.replicas_lacking_data(is_up))
-        return not any(node in self._effects.connected for node in lacking)
+    def has_handed_over(self, is_up: Callable[[str], bool], earlier: Mapping[int, CausalContext] | None = None) -> bool:
+        """Whether no connected replica lacks data of this node.
+
+        ``earlier`` has the contexts that the shards once had. This node's own writes since then do not count.
+        """
+        for number, copy in self.copies.items():
+            lacking = [node for node in copy.replicas_lacking_data(is_up) if node in self._effects.connected]
+            if earlier is not None:
+                context = earlier.get(number, CausalContext())
+                lacking = [node for node in lacking if not copy.lacks_only_later_writes(node, context)]
+            if lacking:
+                return False
+        return True
 
     def leave(self) -> list[Effect]:
         """Give away this node's replica ids after the handover. Writes from now on reach no other node."""
