@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.directed import directed
 from tests.support.stops import stop
-from zmesh import AgentMessage, Capability, MessageState, PeerLost, UnknownAgent
+from zmesh import AgentMessage, Capability, MessageState, PeerLost, RequestTimeout, UnknownAgent
 
 ROBOT = 2
 WORK = Capability("work")
@@ -98,6 +98,8 @@ async def test_a_send_raises_once_the_end_is_known_and_unsent_messages_fail(mesh
     for way in ["send", "send_message"]:
         with pytest.raises(UnknownAgent, match="agent 2"):
             await scene.send(b"move", way)
+    with pytest.raises(RequestTimeout):
+        await scene.desk.call(scene.desk.network.registry.wait_for_agent, ROBOT, 1)
 
 
 @pytest.mark.parametrize("is_connected", [False, True])

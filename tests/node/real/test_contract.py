@@ -256,23 +256,24 @@ def a_program_leaves_and_restarts_without_a_loss(desk, left, right):
         assert left.read(level.name, level) == b"final"
 
 
-def messages_wait_for_a_killed_program(desk, left, right, node_id="right"):
+def no_stale_command_waits_for_a_killed_program(desk, left, right, node_id="right"):
     right.program.kill()
     right.start_program()
     eventually(NodeStatus.DISCONNECTED, desk.status_of, 3)
-    receipts = [desk.send(right, task) for task in TEN_TASKS]
+    with pytest.raises(UnknownAgent):
+        desk.send(right, b"a stale command")
     with pytest.raises(PeerLost):
         desk.agent.request(3, b"a request does not wait")
 
     right.join(desk, node_id=node_id)
     right.register()
+    for task in TEN_TASKS:
+        desk.send(right, task, wait_for_ready=True)
     assert right.receive(10) == TEN_TASKS
-    for receipt in receipts:
-        receipt.handled()
 
 
 def messages_follow_a_program_that_returns_under_another_name(desk, left, right):
-    messages_wait_for_a_killed_program(desk, left, right, node_id="other")
+    no_stale_command_waits_for_a_killed_program(desk, left, right, node_id="other")
 
 
 def a_partition_delays_messages_and_stops_only_the_minority(desk, left, right):
@@ -324,7 +325,7 @@ def check(clauses, directory, namespaces, **settings):
 
 
 def test_the_contract_holds_on_loopback(tmp_path):
-    clauses = [*ORDINARY_DAY, messages_wait_for_a_killed_program, nothing_has_arrived_twice]
+    clauses = [*ORDINARY_DAY, no_stale_command_waits_for_a_killed_program, nothing_has_arrived_twice]
     check(clauses, tmp_path, [None] * 3, listen="tcp://127.0.0.1:0", mdns=False, preset="patient")
 
 
@@ -333,7 +334,7 @@ def test_the_contract_holds_on_three_machines(tmp_path, namespaces):
         *ORDINARY_DAY,
         all_three_machines_store_the_state,
         a_program_leaves_and_restarts_without_a_loss,
-        messages_wait_for_a_killed_program,
+        no_stale_command_waits_for_a_killed_program,
         all_three_machines_store_the_state,
         a_partition_delays_messages_and_stops_only_the_minority,
         messages_follow_a_program_that_returns_under_another_name,
