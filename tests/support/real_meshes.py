@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 PATIENCE_S = 60.0  # for what takes milliseconds on an idle machine: only a test that has failed waits this long
 POLL_S = 0.002
 SLOW_POLL_S = 0.025  # in a long wait: looking every 2 ms would cost more than two idle nodes do
+TEARDOWN_GRACE_S = 1.0  # A handler that a test leaves hanging gets this long, instead of the grace period.
 LOOPBACK = "tcp://127.0.0.1:0"
 # For a test in which a wait for an answer must run out: as the preset patient, with the usual limits of those waits.
 USUAL_WAITS = Timings(suspect_after_s=20.0, dead_after_s=30.0)
@@ -118,7 +119,10 @@ class Mesh:
 
         with suppress(TimeoutError):
             await asyncio.wait_for(until(knows, "it knows who has left"), GOODBYE_S)
-        await node.leave_network()
+        if node.is_joined:
+            hurry = asyncio.get_running_loop().call_later(TEARDOWN_GRACE_S, node_of(node).limit_exit, True)
+            await node.leave_network()
+            hurry.cancel()
 
     def network(self, node_id: str | None, **settings: Any) -> zmesh.AgentNetwork:
         """A node that has not joined yet."""

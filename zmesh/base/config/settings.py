@@ -400,7 +400,7 @@ _NODE_ONLY = (
     Setting("reload", "restart the workers when a Python file changes, for development", ValueKind.SWITCH),
     Setting(
         "grace_period_s",
-        "how long running calls and jobs may take to finish after SIGTERM (default: 20)",
+        "how long running calls and jobs may take to finish at a stop (default: 20)",
         ValueKind.SECONDS,
         metavar="SECONDS",
     ),
