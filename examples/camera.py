@@ -32,7 +32,7 @@ async def film() -> None:
         for number in itertools.count():
             picture = np.zeros(SHAPE, np.uint8)
             picture[:, number % SHAPE[1]] = 255
-            await agent.publish("camera.front", HEAD.pack(number, time.time()) + picture.data)
+            await agent.publish("camera.front", HEAD.pack(number, time.time()) + picture.data, wait=False)
             await asyncio.sleep(-time.monotonic() % (1 / 30))
 
 

@@ -33,8 +33,11 @@ IDLE_NODE_BYTES: Final = 100_000
 TOPIC_BYTES: Final = 500
 # A program that ends in an outage waits 15 s. The nodes need a part of that time to find each other again.
 BRIDGED_AT_EXIT_S: Final = 8.0
-# A subscriber without options is waited for while it needs less than 4 s for an event.
-WORKING_S: Final = 3.5
+# A subscriber that holds back no other is waited for while it needs less than 30 s for an event.
+PAUSE_S: Final = 29.5
+# Publishers continue without a hung subscriber after 30 s, or after 5 s if another one is ready. Checks add to that.
+LONGEST_WAIT_S: Final = 32.0
+LONGEST_WAIT_BESIDE_OTHERS_S: Final = 6.0
 
 
 class Accepted(Struct, frozen=True):
@@ -279,13 +282,21 @@ class NoNeedlessLoss(TopicChecker):
         if subscriber.overflow is Overflow.BLOCK:
             # A node whose loop is blocked lives, so publishers wait for it.
             return windows > KEPT_WINDOWS and self.tally.is_separated(reader, (Trouble.OUTAGE, Trouble.FROZEN))
-        if windows > KEPT_WINDOWS and self.tally.is_separated(reader):
+        if windows > KEPT_WINDOWS and self._is_given_up(reader):
             return True
         if subscriber.queue:
             return False
-        is_stalled = subscriber.each_s + subscriber.hang_s > WORKING_S
+        is_stalled = subscriber.each_s + subscriber.hang_s > PAUSE_S
         is_slow = bool(subscriber.each_s or subscriber.hang_s)
         return is_stalled or (is_slow and len(self.tally.readers) > 1)
+
+    def _is_given_up(self, reader: Reader) -> bool:
+        """Whether publishers may continue without the reader's node. They wait for a short block of the only one."""
+        if len(self.tally.readers) > 1 or reader.first.queue:
+            return self.tally.is_separated(reader)
+        is_long = reader.first.hang_s + sum(fault.for_s for fault in self.plan.faults) > PAUSE_S
+        troubles = tuple(Trouble) if is_long else (Trouble.OUTAGE, Trouble.FROZEN)
+        return self.tally.is_separated(reader, troubles)
 
 
 class NewestArrives(TopicChecker):
@@ -309,6 +320,21 @@ class NoUnwantedWaiting(TopicChecker):
         if any(fault.node == host.name and fault.trouble is not Trouble.OUTAGE for fault in self.plan.faults):
             return
         if not self.plan.wait or all(subscriber.drops_by_choice for subscriber in self.plan.subscribers):
+            self.fail(f"{host.name} waited {observation.waited_s:.3g} s to publish event {observation.serial}")
+
+
+class BoundedWaiting(TopicChecker):
+    """A hung subscriber without options stops a publisher on another node only for a limited time."""
+
+    def observed(self, host: Host, observation: Any) -> None:
+        plan = self.plan
+        if not isinstance(observation, Accepted) or plan.faults or plan.link_bytes_per_s:
+            return
+        if any(each.queue or each.overflow is Overflow.BLOCK or each.node == host.name for each in plan.subscribers):
+            return
+        has_ready = any(not (each.each_s or each.hang_s or each.node in plan.publishers) for each in plan.subscribers)
+        limit_s = LONGEST_WAIT_BESIDE_OTHERS_S if has_ready else LONGEST_WAIT_S
+        if observation.waited_s > limit_s * sum(1 for each in plan.subscribers if each.each_s or each.hang_s) + 1:
             self.fail(f"{host.name} waited {observation.waited_s:.3g} s to publish event {observation.serial}")
 
 
@@ -381,6 +407,7 @@ CHECKERS: Final = (
     NewestArrives,
     GapsAreAnnounced,
     NoUnwantedWaiting,
+    BoundedWaiting,
     BoundedMemory,
     NoNeedlessRetransmission,
 )

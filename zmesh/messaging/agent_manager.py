@@ -107,7 +107,7 @@ class AgentManager:
         cyclic_sender = CyclicSender(plane, self.router, cycles)
         appender = MessageAppender(plane, registry, cyclic_sender)
         self.queues = Queues(plane, registry, self.router, cycles, appender.append, rpc, resume_window_s)
-        self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
+        self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers, registry.table)
         _StallReportsLoader(plane, registry, self.groups)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = plane.links.pacer

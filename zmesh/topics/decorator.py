@@ -59,7 +59,7 @@ def subscriber(
         concurrency: How many events one worker handles at a time. The default of 1 keeps them in order.
         overflow: What happens when the subscriber falls behind. With ``Overflow.BLOCK``, publishers wait for as
             long as its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and it misses what
-            does not fit. By default, they wait unless it is stalled, or holds back a faster subscriber.
+            does not fit. By default, they wait unless it stalls for 30 s, or holds back another subscriber.
 
     Raises:
         UsageError: An option is invalid, or the name has MQTT's wildcards.

@@ -58,7 +58,7 @@ class BlockingTopic(Generic[T]):
             durable: Keep durable events for the ``queue`` while none of its subscribers is running.
             overflow: What happens when the subscriber falls behind. With ``Overflow.BLOCK``, publishers wait for as
                 long as its node lives. With ``DROP_OLDEST`` or ``DROP_NEWEST``, they never wait, and it misses what
-                does not fit. By default, they wait unless it is stalled, or holds back a faster subscriber.
+                does not fit. By default, they wait unless it stalls for 30 s, or holds back another subscriber.
 
         Returns:
             A subscription that has already begun.

@@ -84,10 +84,12 @@ class Absence(Struct):
     positions: dict[str, int]
     # The number of messages that the node lacks, in all topics except that of broadcasts.
     missing: int
+    # If the node had not connected yet, these are the subscriptions in its membership record.
+    listed: tuple[str, ...] = ()
 
     @property
     def subscriptions(self) -> list[str]:
-        return [*self.patterns, *self.positions]
+        return list(dict.fromkeys([*self.patterns, *self.positions, *self.listed]))
 
 
 class KeptFrames:

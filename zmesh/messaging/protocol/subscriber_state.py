@@ -85,7 +85,7 @@ class SubscriberState(Struct):
     gone_below: int = 0  # The position of the last GONE signal, or 0 if the node has reported progress since.
     in_flight_bytes: int = 0  # This topic's part of ``path.in_flight_bytes``.
     full_since: float | None = None  # The node has reported since this time that its handlers are full.
-    blocks_at: float = -inf  # The node was last known to live, with a subscriber that has chosen ``BLOCK``.
+    waited_until: float = -inf  # The node does not begin to lag before this time, even without progress.
     skipped_below: int = 0  # The node's last skipping ended at this number. It gets no kept frames below it.
     enlisted_from: int = 0  # The pattern of an invited node arrived when this was the next number.
 
@@ -102,6 +102,17 @@ class SubscriberState(Struct):
         if self.delivery.is_skipped:
             return self.arrived
         return max(self.position, min(self.arrived, self.skipped_below))
+
+    def wait_until(self, at: float) -> None:
+        """Keep the node from lagging. Progress would also postpone the TAIL signal that reveals a lost frame."""
+        self.waited_until = max(self.waited_until, at)
+
+    def block(self, now: float, lag_s: float) -> None:
+        """Keep waiting for a live node that has chosen that, or wait for it again after its outage."""
+        self.wait_until(now + lag_s)
+        self.path.progress_at = now
+        if self.delivery is Delivery.KEPT:
+            self.delivery = Delivery.AWAITED
 
     def stop_waiting(self) -> None:
         if self.delivery is Delivery.AWAITED:

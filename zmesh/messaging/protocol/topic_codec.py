@@ -235,7 +235,11 @@ class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
     # This describes the subscriber with the largest backlog, for a warning. It is empty if there is none.
     slowest: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
     # A member of one of the group's queue groups keeps up.
-    has_fast_queue: bool
+    has_fast_queue: bool = False
+    # A subscriber, which may be one that drops messages, is ready for more than the publisher has sent.
+    has_ready_subscriber: bool = False
+    # The subscribers that have a backlog have all used up the time for which they may pause.
+    is_hung: bool = False
 
 
 class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):
@@ -294,6 +298,18 @@ class SubscriptionsDropped(Struct, array_like=True, frozen=True, gc=False, tag=2
     """Says that a publisher has dropped the subscriptions of the receiver's node, because that node has restarted."""
 
 
+class PauseQuery(Struct, array_like=True, frozen=True, gc=False, tag=22):
+    """Asks a publisher whether waiting for a stalled agent on the sender's node holds back another subscriber."""
+
+    group: _Group
+
+
+class PauseRefusal(Struct, array_like=True, frozen=True, gc=False, tag=23):
+    """Answers a ``PauseQuery`` with yes. Otherwise there is no answer."""
+
+    group: _Group
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
@@ -325,6 +341,8 @@ UnicastMessage = (
     | ChoiceUpdate
     | ArrivalReport
     | SubscriptionsDropped
+    | PauseQuery
+    | PauseRefusal
 )
 
 _decoder = LateDecoder(UnicastMessage)

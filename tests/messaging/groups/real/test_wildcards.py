@@ -13,7 +13,7 @@ import zmesh
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, in_loop, link_of, until
 from zmesh.messaging.groups.local_members import LocalMembers, topic_of
-from zmesh.messaging.groups.publisher import PatternSubscribers, Publisher
+from zmesh.messaging.groups.publisher import NodePatterns, Publisher
 from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.topics import TopicPublisher
@@ -265,7 +265,7 @@ async def test_if_names_stayed_there_would_soon_be_no_new_ones(home: Path, monke
 @pytest.mark.parametrize(
     ("owner", "name", "ablated"),
     [
-        pytest.param(PatternSubscribers, "matching", lambda self, group: [], id="new names are told"),
+        pytest.param(NodePatterns, "matching", lambda self, group: [], id="new names are told"),
         pytest.param(
             LocalMembers,
             "is_received",

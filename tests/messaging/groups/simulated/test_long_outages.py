@@ -177,9 +177,9 @@ async def test_publisher_that_ends_in_a_long_outage_counts_what_the_subscriber_l
 
 @directed
 async def test_subscriber_counts_its_gap_when_the_publisher_ends(mesh):
-    source, subscriber = await source_and_subscriber(mesh, seconds=30)
+    source, subscriber = await source_and_subscriber(mesh, seconds=60)
     await source.publish(40, 20_000)
     await source.node.leave()
     subscriber.seconds = 0
-    await mesh.until(lambda: subscriber.count + subscriber.missed == 40, 40)
+    await mesh.until(lambda: subscriber.count + subscriber.missed == 40, 70)
     assert subscriber.missed > 0

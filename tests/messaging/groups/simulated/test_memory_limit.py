@@ -72,15 +72,19 @@ class Source:
 @pytest.mark.parametrize(("publishers", "topics"), [("a", 100), ("acd", 30), ("ab", 50)])
 @pytest.mark.parametrize("has_faster_subscriber", [False, True])
 @directed
-async def test_publishers_wait_briefly_at_the_limit_and_then_skip(mesh, publishers, topics, has_faster_subscriber):
+async def test_publishers_wait_at_the_limit_and_then_skip(mesh, publishers, topics, has_faster_subscriber):
     b, e, *others = await nodes(mesh, f"be{publishers}")
     hung = await Subscriber().join(b)
     if has_faster_subscriber:
         await Subscriber(0).join(e)
     count = 2 * EVENTS_IN_LIMIT // len(others)
     sources = [await Source(count, topics).start(node) for node in others]
-    await asyncio.wait_for(asyncio.gather(*(source.done for source in sources)), 15)
-    assert all(3.5 < source.waited_s < 5 for source in sources)
+    began = mesh.now
+    await asyncio.wait_for(asyncio.gather(*(source.done for source in sources)), 40)
+    if has_faster_subscriber:
+        assert all(3.5 < source.waited_s < 5 for source in sources)
+    else:
+        assert mesh.now - began > 30
     assert len(b.incidents("lagging_agent")) == 1
     await hung.resume(mesh, count * len(others))
     assert 0.95 * EVENTS_IN_LIMIT < hung.got < 1.05 * EVENTS_IN_LIMIT
@@ -91,7 +95,7 @@ async def test_the_limit_covers_topics_that_were_joined_by_name(mesh):
     a, b = await nodes(mesh, "ab")
     hung = await Subscriber().join(b, [f"rows.{number}" for number in range(50)])
     source = await Source(2 * EVENTS_IN_LIMIT, 50).start(a)
-    await asyncio.wait_for(source.done, 15)
+    await asyncio.wait_for(source.done, 40)
     await hung.resume(mesh, source.sent)
     assert 0.95 * EVENTS_IN_LIMIT < hung.got < 1.05 * EVENTS_IN_LIMIT
 
@@ -109,7 +113,7 @@ async def test_the_limit_counts_the_overhead_of_tiny_events(mesh, burst, memory_
     await source.done
 
 
-@pytest.mark.parametrize(("count", "pause_s"), [(int(0.9 * EVENTS_IN_LIMIT), 60), (2 * EVENTS_IN_LIMIT, 4)])
+@pytest.mark.parametrize(("count", "pause_s"), [(int(0.9 * EVENTS_IN_LIMIT), 60), (2 * EVENTS_IN_LIMIT, 29)])
 @directed
 async def test_a_pause_loses_nothing_below_the_limit_or_while_publishers_wait(mesh, count, pause_s):
     a, b = await nodes(mesh, "ab")

@@ -243,7 +243,7 @@ async def test_blocked_subscriber_is_sent_a_limited_amount_and_delays_its_publis
 
 @directed
 async def test_stalled_handler_continues_with_recent_events(mesh):
-    source, subscriber = await source_and_subscriber(mesh, window_bytes=8 * WINDOW, seconds=20)
+    source, subscriber = await source_and_subscriber(mesh, window_bytes=8 * WINDOW, seconds=50)
     await source.publish(150, 100_000, pause_s=0.05)
     subscriber.seconds = 0
     await mesh.until(lambda: subscriber.count + subscriber.missed == 150, 30)

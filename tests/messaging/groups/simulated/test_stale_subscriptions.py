@@ -62,7 +62,7 @@ async def test_a_subscription_outlasts_the_late_news_of_its_nodes_restart(mesh, 
         await robot.start()
         member = await join(robot, group, newest=newest)
         await publish("orders.new", b"first")
-        await mesh.until(lambda: member.payloads, 2)
+        await mesh.until(lambda: member.payloads, 4)
         assert depot.network.registry.incarnation_of("robot") == known
         if is_given_up:  # The end of the earlier process may become known before the start of the next.
             await depot.call(node_of(depot.network).agent_manager.groups.forget_peer, "robot", may_return=False)

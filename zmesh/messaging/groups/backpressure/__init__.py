@@ -4,6 +4,7 @@
 - ``dropping``: delivers the messages for which nobody waits, and drops those that do not fit.
 - ``position_requests``: how a waiting publisher gets prompt acknowledgements.
 - ``shared_windows``: makes all topics wait while too much is in flight to a subscribing node.
+- ``silent_nodes``: how long a publisher waits for a live node that acknowledges nothing.
 - ``slow_consumers``: keeps one stalled agent from stopping a group, and defines the words for being slow.
 - ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.
 - ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.

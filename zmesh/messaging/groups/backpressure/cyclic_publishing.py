@@ -4,15 +4,8 @@ A publisher normally waits for *credit*, which subscribers return as they handle
 itself the handler of a subscriber, that can deadlock: the handler waits for its own backlog to shrink, and the backlog
 waits for the handler. Two such handlers on different nodes can block each other in the same way.
 
-Terms:
-
-- The *window* is a topic's total credit, in bytes. The topic's *budget* is the credit that its current frame may use.
-- An agent's *backlog* is the messages that it has received but not handled. A ``Consumer`` tracks that backlog, and
-  the credit that it holds from each publisher. To *waive* credit is to return it before the messages are handled.
-- ``slow_consumers.py`` defines when a subscriber is *stalled*, and when it is *skipped*.
-- A slow subscriber can *throttle* a topic: it reports its backlog, and the publisher slows down to its pace.
-- ``sender`` is the mailbox of the agent whose handler publishes. ``topic.topic`` is the topic's name on the wire.
-- A topic whose ``origin.group`` is None carries broadcasts, which every agent receives.
+``slow_consumers.py`` defines *credit*, *waive*, *backlog*, *stalled* and *skipped*. A topic's *budget* is the credit
+that its current frame may use. ``sender`` is the mailbox of the agent whose handler publishes.
 """
 
 from __future__ import annotations

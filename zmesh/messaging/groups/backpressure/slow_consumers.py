@@ -8,8 +8,8 @@ Four words describe a *slow consumer*, an agent that does not keep up:
 
     word     the agent                                        what follows
     behind   has had a backlog for ``BEHIND_S``               publishers that it keeps waiting are asked to slow down
-    stalled  has kept a publisher waiting for                 the node reports an incident, and skips the agent if that
-             ``STALL_LIMIT_S``, and so stalls it too          wait delays other subscribers
+    stalled  has kept a publisher waiting for                 it is skipped at once if that holds back another
+             ``STALL_LIMIT_S``, and so stalls it too          subscriber, and otherwise after ``PAUSE_LIMIT_S``
     skipped  is not waited for, until it has handled most     it misses the messages that do not fit into its buffer,
              of its backlog                                   and is told which
     full     has reached its limit of memory                  all its publishers wait, so it may become stalled
@@ -41,6 +41,11 @@ from zmesh.messaging.runtime import NodeRuntime
 # One agent may keep a publisher waiting for this long. After ``LAG_LIMIT_S``, the publisher would stop waiting for
 # this node, and even the node's healthy agents could miss messages.
 STALL_LIMIT_S: Final = LAG_LIMIT_S - 1.0
+# Skipping protects other subscribers. If there are none to protect, an agent may make no progress for this long, which
+# outlasts the usual stall of a database, but does not let a hung subscriber stop its publishers for good.
+PAUSE_LIMIT_S: Final = 30.0
+# A publisher's refusal of such a pause holds for this time. The node asks again at each check.
+REFUSAL_LIFETIME_S: Final = 1.0
 # An agent counts as "behind" once it has had a backlog for this many seconds.
 BEHIND_S: Final = 2.0
 CHECK_INTERVAL_S: Final = 0.25
@@ -98,6 +103,8 @@ class ConsumerCredit(Struct, eq=False):
     since: float = 0.0
     # The source already has the credit for this part of ``size``.
     waived_bytes: int = 0
+    # The source's publisher has last said at this time that waiting holds back another subscriber.
+    refused_at: float = -inf
 
     def release(self, size: int) -> None:
         """Record that the agent has handled ``size`` bytes, and return their credit unless it was waived before.
@@ -211,6 +218,10 @@ class Consumer:
         if group is None:
             return False
         return group in self.blocking_groups or any(covers(pattern, group) for pattern in self.blocking_groups)
+
+    def may_pause(self, group: str | None, now: float) -> bool:
+        """Whether ``PAUSE_LIMIT_S`` still protects the agent. Broadcasts also reach agents that never read."""
+        return group is not None and not self.blocks(group) and now < self.message_began_at + PAUSE_LIMIT_S
 
     @property
     def is_full(self) -> bool:
@@ -493,7 +504,8 @@ class SlowConsumers:
         stalled_sources = [
             (source, credit)
             for source, credit in consumer.credits_held.items()
-            if stalls_all or source.is_stalled_by(credit, now, self._wait_s)
+            if (stalls_all or source.is_stalled_by(credit, now, self._wait_s))
+            and not self._is_excused(source, credit, now)
         ]
         if not consumer.held_bytes:
             self.holding.pop(consumer, None)
@@ -501,6 +513,14 @@ class SlowConsumers:
             self._handle_stall(consumer, stalled_sources, now)
         elif not consumer.held_bytes or self._has_worked_recently(consumer, now):
             self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
+
+    def _is_excused(self, source: GroupSource, credit: ConsumerCredit, now: float) -> bool:
+        """Whether a source keeps waiting for a stalled agent, because that holds back no other subscriber."""
+        consumer = credit.consumer
+        if source.origin.node_id == self._runtime.node_id and not self.may_skip(consumer, source, credit.topic):
+            # The agent loses nothing anyway, so its publisher need not wait.
+            return False
+        return consumer.may_pause(source.origin.group, now) and now >= credit.refused_at + REFUSAL_LIFETIME_S
 
     def _has_worked_recently(self, consumer: Consumer, now: float) -> bool:
         return now - max(consumer.progress_at, consumer.worked_at) < self._wait_s

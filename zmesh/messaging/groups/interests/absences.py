@@ -16,6 +16,7 @@ from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.kept_frames import MAX_ABSENCE_S, Absence
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.subscriber_state import Interest
 
 
 class AbsentSubscribers:
@@ -34,15 +35,21 @@ class AbsentSubscribers:
         self._topics = topics
         self._open_topic = open_topic
 
-    def begin(self, node_id: str, incarnation: int) -> None:
-        """Keep the frames of a node's subscriptions from now on. Call this before the publisher forgets those."""
-        absence = Absence(incarnation, self._runtime.clock(), self._parts.patterns.of(node_id), {}, missing=0)
+    def begin(self, node_id: str, incarnation: int, listed: tuple[str, ...]) -> None:
+        """Keep the frames of a node's subscriptions from now on. Call this before the publisher forgets those.
+
+        ``listed`` has the subscriptions that this node knows only from the other's record.
+        """
+        patterns = self._parts.patterns.of(node_id)
+        absence = Absence(incarnation, self._runtime.clock(), patterns, positions={}, missing=0, listed=listed)
         for topic in self._topics.values():
             subscriber = topic.machine.subscribers.get(node_id)
-            if subscriber is not None:
+            if subscriber is None:
+                continue
+            if subscriber.interest is not Interest.INVITED:
                 absence.positions[topic.origin.group or ""] = subscriber.position
-                if topic.origin.group is not None:
-                    absence.missing += topic.machine.next_record - subscriber.position
+            if topic.origin.group is not None:
+                absence.missing += topic.machine.next_record - subscriber.position
         if absence.subscriptions and node_id not in self._kept.absences:
             self._kept.begin_absence(node_id, absence)
             # Nothing limits the socket's queue for a node that is no subscriber.
@@ -50,7 +57,10 @@ class AbsentSubscribers:
             self._runtime.timers.wake(TimerGroup.TOPICS)
 
     def restore(self, record: NodeRecord, may_subscribe: Callable[[str], bool]) -> list[str]:
-        """End a node's absence, and add it to its former topics. Returns the patterns that it still wants."""
+        """End a node's absence, and add it to its former topics. Returns the patterns that it still wants.
+
+        Call ``release_frames`` once the node has been invited to the topics that it had not connected to.
+        """
         absence = self._kept.end_absence(record.node_id)
 
         def is_wanted(name: str) -> bool:
@@ -72,16 +82,16 @@ class AbsentSubscribers:
             if group and any(matches(pattern, group) for pattern in patterns):
                 topic.enlist(record.node_id)
             topic.check_soon()
-        self._release_frames()
         return patterns
 
     def tick(self, now: float) -> float:
         """Give up the nodes that have been absent for too long. Returns when to call this again."""
-        for node_id, absence in list(self._kept.absences.items()):
+        while self._kept.absences:
+            node_id, absence = next(iter(self._kept.absences.items()))
             if now < absence.began_at + MAX_ABSENCE_S:
                 return absence.began_at + MAX_ABSENCE_S
             self._give_up(node_id, f"node {node_id} has been unreachable for an hour")
-            self._release_frames()
+            self.release_frames()
         return inf
 
     def close(self) -> None:
@@ -94,7 +104,7 @@ class AbsentSubscribers:
             detail = f"published events have not reached their subscriber, because {reason}"
             self._runtime.losses.record(LossCause.PEER_LOST, "", 0, absence.missing, detail=detail, to_node=node_id)
 
-    def _release_frames(self) -> None:
+    def release_frames(self) -> None:
         """Drop the kept frames that only an ended absence has needed."""
         for group in list(self._kept.by_group):
             topic = self._topics.get(topic_of(group or None))

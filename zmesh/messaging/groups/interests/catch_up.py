@@ -4,9 +4,6 @@ A publisher may learn of a subscription only after ``join_group`` has returned. 
 between, the subscribing node starts an *exchange* of requests and replies. It reads the publisher's clock, and then
 says when each subscription began. The publisher (``invitations.py``) replies with the message number at which each
 group starts for this node.
-
-In this module, a *group* is a name that messages are published to. A *topic* is what a subscription names on the wire:
-a group or a pattern of groups, as bytes.
 """
 
 from __future__ import annotations

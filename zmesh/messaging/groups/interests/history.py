@@ -44,10 +44,10 @@ _mark_of = attrgetter("at", "first", "group")
 
 
 def matching(pattern: str, groups: Collection[str | None]) -> list[str]:
-    """Return the groups that a name or pattern matches. The group None stands for broadcasts, and is skipped."""
+    """Return the groups that a name or pattern matches. Broadcasts, which have no name, are skipped."""
     if not is_pattern(pattern):
         return [pattern] if pattern in groups else []
-    return [group for group in groups if group is not None and matches(pattern, group)]
+    return [group for group in groups if group and matches(pattern, group)]
 
 
 class _Segment:
