@@ -6,6 +6,7 @@ import random
 import pytest
 
 from tests.support.directed import directed
+from tests.support.real_meshes import node_of
 from tests.support.stops import stop
 from zmesh import AgentMessage, Capability, MessageState, PeerLost, RequestTimeout, UnknownAgent
 
@@ -209,6 +210,19 @@ async def test_the_next_process_gets_answers_at_once(mesh, down_s, is_connected)
     await scene.restart()
     assert (await scene.robot.call(scene.agent.request, 3, b"back")).payload == b"done"
     assert scene.got == [b"welcome"]
+
+
+@directed
+async def test_the_next_process_gets_answers_before_the_registry_lists_it(mesh, monkeypatch):
+    scene = await Scene().start(mesh, is_connected=False)
+    await scene.desk.agent(3, handler=lambda _message: b"done")
+    monkeypatch.setattr(node_of(scene.desk.network).member_events, "notify", lambda _notice: None)
+    await scene.end("power_off")
+    await scene.send(b"stale")
+    await asyncio.sleep(10)
+    await scene.restart()
+    assert (await scene.robot.call(scene.agent.request, 3, b"back")).payload == b"done"
+    assert scene.got == []
 
 
 @directed

@@ -9,6 +9,7 @@ from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from tests.support.stops import stop
 from zmesh import AgentExists, AgentMessage, Capability, MessageFailed
+from zmesh.testing.environment.control_plane import StatedAddresses
 
 SCRIPT = 1
 WORKER = 2
@@ -81,12 +82,20 @@ async def test_a_second_agent_raises_until_the_id_is_its_own(mesh, ending):
 
 @pytest.mark.parametrize("way", [b"send", b"ready", b"request", b"publish", b"message"])
 @directed
-async def test_the_first_send_of_a_second_copy_raises(mesh, way):
-    await start(mesh)
+async def test_the_first_send_of_a_second_copy_raises(mesh, way, monkeypatch):
+    first, _ = await start(mesh)
     second = DirectedNode(mesh, "second")
+    # A real node lists a member only after a handshake, which takes longer with the owner than with the worker.
+    hidden = {"first"}
+    route_of = StatedAddresses.route_of
+    monkeypatch.setattr(StatedAddresses, "route_of", lambda own, name: None if name in hidden else route_of(own, name))
     await second.start(voter=False)
+    sending = second.call(ways_to_send(second.network, await second.agent(SCRIPT))[way], way)
+    await asyncio.sleep(0.2)
+    hidden.clear()
+    await first.agent()  # A change of its record makes the new node look for the route again.
     with pytest.raises(AgentExists, match=NAMES_OWNER):
-        await second.call(ways_to_send(second.network, await second.agent(SCRIPT))[way], way)
+        await sending
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
