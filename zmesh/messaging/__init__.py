@@ -12,6 +12,7 @@ Modules:
 - ``sender``: ``MessageSender``, the slow paths of sending.
 - ``agent_manager``: ``AgentManager``, which registers and announces the agents of a node.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
+- ``kept_work``: the messages to capabilities that an outbox keeps until they have begun.
 - ``waiters``: ``SendQueue``, and the tasks that wait for its credit, a lock or an acknowledgement.
 - ``received``: builds the message objects from incoming records.
 - ``pacing``: whether a message is sent at once, with the next batch, or coalesced with a dense stream.
@@ -24,6 +25,7 @@ Modules:
 - ``denials``: what the access policy forbids this node to serve is paused, reported, and resumed.
 - ``linger``: the wait of a leaving node for its last messages.
 - ``losses``: counts and logs the messages that were not delivered or not handled.
+- ``pending_returns``: messages that are lost unless their sender gives them to another agent.
 - ``stalls``: reports a full mailbox that is not read while a sender waits for it.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.
 - ``tracing``: OpenTelemetry spans and trace propagation.

@@ -24,6 +24,7 @@ from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.links.work_returns import announce_closing
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
@@ -105,7 +106,7 @@ class AgentManager:
         self.max_message_bytes = runtime.max_message_bytes
         cycles = CycleLimiter(runtime, plane.mailboxes)
         cyclic_sender = CyclicSender(plane, self.router, cycles)
-        appender = MessageAppender(plane, registry, cyclic_sender)
+        appender = MessageAppender(plane, registry, self.router, cyclic_sender)
         self.queues = Queues(plane, registry, self.router, cycles, appender.append, rpc, resume_window_s)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers, registry.table)
         _StallReportsLoader(plane, registry, self.groups)
@@ -115,7 +116,7 @@ class AgentManager:
         self.homes = AgentHomes(plane, registry, self.agents.by_id, peers.expected_records)
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
         self._matcher = matcher = AddressMatcher(runtime, registry)
-        self.reassigner = Reassigner(plane, self.router, appender)
+        self.reassigner = Reassigner(plane, self.router, self.forget_routes)
         self.recipients = Recipients(
             plane, registry, self.router, matcher, self.groups, durable, directory, self.agents.by_id, member_absence_s
         )
@@ -130,6 +131,7 @@ class AgentManager:
             appender=appender,
             cyclic_sender=cyclic_sender,
             slot_requester=self.slot_requester,
+            key_order=self.reassigner.key_order,
             groups=self.groups,
             durable=durable,
             recipients=self.recipients,
@@ -241,6 +243,7 @@ class AgentManager:
         stop = HandlerStop(self._runtime, self._mailboxes, limits, self._grace_period_s, only=mailbox)
         if not stop.is_waiting:
             return
+        announce_closing(mailbox)
         self.health.set_leaving(mailbox.agent_id, is_on=True)
         self.agents.by_id[mailbox.agent_id].metadata[CLOSING_KEY] = ""
         self.durable.serve(mailbox.agent_id, is_present=False)
@@ -343,6 +346,7 @@ class AgentManager:
         self.queues.sender.templates.clear()
         self.recipients.forget_plans()
         self.durable.mesh_changed()
+        self.reassigner.mesh_changed()
 
     def policy_changed(self) -> None:
         """Apply the new policy to routes, groups, and messages that wait in mailboxes."""

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import Context
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -22,7 +23,8 @@ from zmesh.base.model import clean
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
-from zmesh.messaging.protocol.control_codec import RefusalReport
+from zmesh.messaging.pending_returns import PendingReturns
+from zmesh.messaging.protocol.control_codec import RefusalReport, ReturnedWork, ReturnReason
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode_failure, record_count, split_interleaved
 from zmesh.messaging.protocol.loss_log import ADVICE, Loss, LossCause, LossLog, shortened
 
@@ -34,6 +36,8 @@ WARNING_INTERVAL_S: Final = 60.0
 QUIET_CAUSES: Final = frozenset(
     (LossCause.SUPERSEDED, LossCause.CANCELLED, LossCause.HANDLER_ERROR, LossCause.DEAD_LETTER)
 )
+DROPPED_AT_STOP: Final = "the agent was closed while the message was in its mailbox"
+CANCELLED_AT_STOP: Final = "the node shut down while the handler was running"
 # The arguments are the outcome and an explanatory detail.
 OnOutcome = Callable[[str, str], None]
 # Only records of these kinds count as lost. Others are internal, or are durable or queued, and so are sent again.
@@ -56,6 +60,7 @@ class Losses:
         self.warnings = LossWarnings(loop, node_id)
         # A message is *watched* if its sender awaits its outcome.
         self.watched = AwaitedOutcomes()
+        self.returns = PendingReturns()
         self._node_id = node_id
         self._statistics = statistics
         self.wall_ms = wall_ms
@@ -133,8 +138,6 @@ class Losses:
             if cause is LossCause.AGENT_CLOSED and self.watched.are_awaited(messages):
                 warns = False
             self.watched.lost(messages, cause, shortened(detail))
-        # Generated ids follow from the prefix and the numbers. Only ids that a user chose must be listed.
-        has_generated_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
         self.record(
             cause,
             origin.id_prefix if origin is not None else "",
@@ -144,10 +147,37 @@ class Losses:
             from_node=origin.node_id if origin is not None else None,
             from_agent=first.from_agent,
             to_agent=to_agent,
-            ids=() if has_generated_id else [message.message_id for message in messages],
+            ids=_chosen_ids(messages),
             group=first.group,
             warns=warns,
         )
+
+    def give_back(self, outbox: Outbox, messages: Sequence[ReceivedMessage], reason: ReturnReason) -> None:
+        """Return consecutive direct one-way messages to their sender. They are lost unless it moves them."""
+        first = messages[0]
+        end = first._number + len(messages)
+        returned = ReturnedWork(first.to_agent or 0, first._number, end, first.from_agent, reason)
+        # A sender that awaits the outcome gets an exception.
+        warns = not self.watched.are_awaited(messages)
+        self.send_returned(outbox, returned, _chosen_ids(messages), warns=warns)
+        self.watched.lost(messages, *loss_of(returned, self._node_id))
+
+    def send_returned(self, outbox: Outbox, returned: ReturnedWork, ids: Sequence[str], *, warns: bool = True) -> None:
+        cause, detail = loss_of(returned, self._node_id)
+        record_loss = partial(
+            self.record,
+            cause,
+            outbox.origin.id_prefix,
+            returned.first,
+            returned.end - returned.first,
+            detail=detail,
+            from_node=outbox.origin.node_id,
+            from_agent=returned.from_agent,
+            to_agent=returned.agent,
+            ids=ids,
+            warns=warns,
+        )
+        self.returns.send(outbox, returned, record_loss)
 
     def record_durable(
         self,
@@ -241,6 +271,29 @@ class LossWarnings:
         return clean(f"{text}; {remedy}")
 
 
+def _chosen_ids(messages: Sequence[ReceivedMessage]) -> Sequence[str]:
+    """The ids of consecutive messages, unless they are generated, and so follow from the prefix and the numbers."""
+    first = messages[0]
+    if first._origin is not None and first.message_id == f"{first._origin.id_prefix}{first._number:x}":
+        return ()
+    return [message.message_id for message in messages]
+
+
+def loss_of(returned: ReturnedWork, receiver_node: str) -> tuple[LossCause, str]:
+    """The cause and the detail under which returned messages are recorded, if no other agent gets them."""
+    if returned.reason is ReturnReason.UNKNOWN_AGENT:
+        return LossCause.UNKNOWN_AGENT, f"agent {returned.agent} is not on node {receiver_node}"
+    if returned.reason is ReturnReason.CANCELLED:
+        return LossCause.AGENT_CLOSED, CANCELLED_AT_STOP
+    return LossCause.AGENT_CLOSED, DROPPED_AT_STOP
+
+
+def way_back(origin: Origin | None) -> Outbox | None:
+    """The outbox that leads to the sender of messages, unless their session has ended."""
+    outbox = None if origin is None else origin.outbox
+    return outbox if outbox is not None and outbox.closed is None and outbox.origin is origin else None
+
+
 def without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
     """Yield the same (first number, record group) pairs, split so that each group has one sender and receiver."""
     for number, record_group in records:
@@ -304,7 +357,7 @@ class AwaitedOutcomes:
     def are_awaited(self, messages: Sequence[ReceivedMessage]) -> bool:
         """Whether the sender of these messages is still connected, and awaits the outcome of each."""
         origin = messages[0]._origin
-        if origin is None or origin.outbox is None or origin.outbox.closed is not None:
+        if way_back(origin) is None:
             return False
         return all((origin, message._number) in self.callbacks for message in messages)
 
@@ -341,8 +394,13 @@ class Undeliverable:
 
     def drop_for_unknown_agent(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         """Drop a record group whose first record is numbered ``first``, because its agent is not here."""
-        text = f"agent {record_group.to_agent} is not on node {self._node_id}"
-        self.refuse(outbox, record_group, first, LossCause.UNKNOWN_AGENT, UNKNOWN_AGENT, text)
+        end = first + len(record_group.payloads)
+        returned = ReturnedWork(record_group.to_agent, first, end, record_group.from_agent, ReturnReason.UNKNOWN_AGENT)
+        if record_group.kind is Kind.MESSAGE and outbox.closed is None:
+            self._losses.send_returned(outbox, returned, record_group.ids or ())
+        else:
+            cause, text = loss_of(returned, self._node_id)
+            self.refuse(outbox, record_group, first, cause, UNKNOWN_AGENT, text)
 
     def refuse(
         self, outbox: Outbox, record_group: RecordGroup, first: int, cause: LossCause, error_type: str, text: str

@@ -15,10 +15,10 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from copy import copy
 from math import inf
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
@@ -33,8 +33,9 @@ from zmesh.base.limits import (
 from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge
+from zmesh.messaging.kept_work import ASK_AFTER_BYTES, KeptRun, KeptWork
 from zmesh.messaging.protocol.backpressure import FullMailbox
-from zmesh.messaging.protocol.control_codec import ControlMessage, encode_control
+from zmesh.messaging.protocol.control_codec import AskWaiting, ControlMessage, encode_control
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,
@@ -173,6 +174,30 @@ class OpenRequest(Struct, eq=False):
     options: tuple[tuple[Kind, bytes], ...] = ()
 
 
+class DeliveryProgress(Protocol):
+    """Where a ``Receipt`` gets its answers: an outbox, a topic, or a durable message."""
+
+    receipt_prefix: str
+
+    def is_sent(self, number: int) -> bool:
+        """Whether the message has left."""
+
+    def sent(self, number: int) -> Awaitable[None]:
+        """Wait until the message has left."""
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether every receiving node has the message."""
+
+    def acknowledged(self, number: int) -> Awaitable[None]:
+        """Wait until every receiving node has the message."""
+
+    def handled(self, number: int) -> Awaitable[None]:
+        """Wait until a handler has returned."""
+
+    def cause_of(self, number: int) -> str:
+        """The cause if the message has failed, as far as this node knows; else empty."""
+
+
 class _Gathering(Struct):
     """A record group that is still collecting the requests of one route."""
 
@@ -214,15 +239,18 @@ class Outbox(SendQueue):
         "_gathering_by_agent",
         "_interleaved_routes",
         "_lone_request",
+        "_loop_time",
         "_open_route",
-        "capabilities",
+        "_route_opened_at",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
         "ids",
         "is_abandoned",
-        "last_capability",
+        "kept",
         "loads",
+        "moved",
+        "moves_forgotten_below",
         "next_record",
         "origin",
         "peer_session_resets",
@@ -242,12 +270,14 @@ class Outbox(SendQueue):
         super().__init__(room)
         self.thread = LoopThread(loop)
         self._call_soon = loop.call_soon
+        self._loop_time = loop.time
         self.origin = origin  # Messages from the other side have this origin.
         self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
 
         # These records wait for the next flush.
         self.record_groups: list[RecordGroup] = []
         self._open_route: Route | None = None
+        self._route_opened_at = 0  # The open route has all records from this number on.
         self.next_record = 1
         self._flush_scheduled = False
         self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
@@ -256,10 +286,10 @@ class Outbox(SendQueue):
         self.correlations: list[int] = []
         self.ids: list[str] = []
         self.timestamps: list[int] = []
-        # A frame names only agent ids, so a link notes which capability its unsent messages were sent to. Each key is a
-        # record number from which on the value applies, and ``last_capability`` is the last value.
-        self.capabilities: dict[int, Capability | None] | None = None
-        self.last_capability: Capability | None = None
+        self.kept: KeptWork[Route] = KeptWork()
+        # These messages have gone to another agent, and their receipts follow them (see ``routes/reassignment.py``).
+        self.moved: dict[int, DeliveryProgress] = {}
+        self.moves_forgotten_below = 0
         # The peer has left the mesh, and this outbox transmits nothing more (see ``Link.abandon``).
         self.is_abandoned = False
         # ``append_control`` and ``append_for_request`` reuse their last routes.
@@ -539,13 +569,16 @@ class Outbox(SendQueue):
         """
         if self.preamble is not None and route.kind is not Kind.STATE:
             self.send_preamble()
-        if route.capability is not self.last_capability and self.capabilities is not None:
-            self.capabilities[self.next_record] = self.last_capability = route.capability
-
         previous = self._open_route
+        if previous is not None and previous.capability is not None:
+            self._keep_open_run(previous)
+        self._route_opened_at = self.next_record
+
         if previous is not None:
             previous.payloads = None
-            if route in self._interleaved_routes and self.next_record == self._first_unaddressed:
+            if previous.capability is not route.capability and previous.to_agent == route.to_agent:
+                pass  # In a shared group, their messages would form one batch, which can only be returned as a whole.
+            elif route in self._interleaved_routes and self.next_record == self._first_unaddressed:
                 # The route returns to an INTERLEAVED group in which no address is missing. It has passed the checks of
                 # ``_interleave`` before, so just address the record that the caller is about to append.
                 self._addresses += self._interleaved_routes[route]
@@ -553,7 +586,7 @@ class Outbox(SendQueue):
                 self._open_route = route
                 payloads = route.payloads = self.record_groups[-1].payloads
                 return payloads
-            if type(route.trace) is UnsampledTrace:
+            elif type(route.trace) is UnsampledTrace:
                 shared = self._extend_with_trace(previous, route)
                 if shared is not None:
                     return shared
@@ -604,6 +637,8 @@ class Outbox(SendQueue):
     def end_record_group(self) -> None:
         """Let the next record start a new record group."""
         if self._open_route is not None:
+            if self._open_route.capability is not None:
+                self._keep_open_run(self._open_route)
             self._open_route.payloads = None
             self._open_route = None
         elif self._gathered:
@@ -613,6 +648,8 @@ class Outbox(SendQueue):
         """Return the record groups that were appended since the last call."""
         # ``end_record_group`` is inlined here, to save a call for each frame.
         if self._open_route is not None:
+            if self._open_route.capability is not None:
+                self._keep_open_run(self._open_route)
             self._open_route.payloads = None
             self._open_route = None
         elif self._gathered:
@@ -623,6 +660,41 @@ class Outbox(SendQueue):
             self._addresses = []
             self._interleaved_routes.clear()
         return record_groups
+
+    # -- keeping messages to capabilities ------------------------------------------------------------------------------
+
+    @property
+    def has_kept_work(self) -> bool:
+        """Whether messages to a capability are kept, or will be once the open record group ends."""
+        return bool(self.kept.by_agent) or (self._open_route is not None and self._open_route.capability is not None)
+
+    def _keep_open_run(self, route: Route) -> None:
+        """Keep the messages that were appended since ``route`` was opened. They are the last of the record group."""
+        count = self.next_record - self._route_opened_at
+        if count:
+            group = self.record_groups[-1]
+            self.keep(route, group.payloads[-count:], group.ids, group.timestamps)
+
+    def keep(
+        self, route: Route, payloads: list[bytes], ids: list[str] | None = None, timestamps: list[int] | None = None
+    ) -> None:
+        """Keep the latest records, which are messages to a capability. Only the chosen node can read sealed ones."""
+        end = self._route_opened_at = self.next_record
+        if route.message_type >= SEALED:
+            return
+        kept = self.kept
+        kept.add(route.to_agent, KeptRun(route, end - len(payloads), end, payloads, ids, timestamps, self._loop_time()))
+        if kept.unasked_bytes > ASK_AFTER_BYTES and not kept.is_asking:
+            kept.is_asking = True
+            self._call_soon(self.ask_waiting)
+
+    def ask_waiting(self) -> None:
+        """Ask the other side which of the messages so far still wait in its mailboxes."""
+        if self.closed is None:
+            self.kept.is_asking = True
+            self.end_record_group()
+            self.kept.unasked_bytes = 0
+            self.send_behind_messages(AskWaiting(self.next_record))
 
     # -- several routes in one record group ----------------------------------------------------------------------------
 
@@ -730,6 +802,7 @@ class Outbox(SendQueue):
     def break_reference_cycles(self) -> None:
         """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
         self.end_record_group()
+        self.kept.clear()
         self._control_route = None
         self._correlated_route = None
         self.origin = copy(self.origin)
@@ -737,6 +810,8 @@ class Outbox(SendQueue):
 
     def cause_of(self, number: int) -> str:
         """The cause if a record was lost or refused, as far as this node knows; empty if it was not."""
+        if number in self.moved:
+            return self.moved[number].cause_of(number)
         if number in self.refused:
             cause, _ = self.refused[number]
             return cause
@@ -759,6 +834,10 @@ class Outbox(SendQueue):
     def send_optional_control(self, control: ControlMessage) -> None:
         """Send a control message whose acknowledgement no shutdown waits for."""
         self.send_control(control)
+
+    def send_behind_messages(self, control: ControlMessage) -> None:
+        """Send an optional control message that takes effect only once all earlier messages are in their mailboxes."""
+        self.send_optional_control(control)
 
     @property
     @abstractmethod

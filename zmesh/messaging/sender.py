@@ -48,6 +48,7 @@ from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.homes import SYSTEM_AGENT, AgentHomes
 from zmesh.messaging.routes.id_claims import IdClaim, IdClaimChecker
+from zmesh.messaging.routes.key_order import KeyOrder
 from zmesh.messaging.routes.readiness import Readiness
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router, has_room
 from zmesh.messaging.rpc.requester import Requester
@@ -93,6 +94,7 @@ class MessageSender:
         appender: MessageAppender,
         cyclic_sender: CyclicSender,
         slot_requester: SlotRequester,
+        key_order: KeyOrder,
         groups: Groups,
         durable: DurableMessages,
         recipients: Recipients,
@@ -119,6 +121,7 @@ class MessageSender:
         self._appender = appender
         self._cyclic_sender = cyclic_sender
         self._slot_requester = slot_requester
+        self._key_order = key_order
         self._groups = groups
         self._durable = durable
         self._recipients = recipients
@@ -240,8 +243,10 @@ class MessageSender:
         if isinstance(to, Capability):
             self._agents.check_open(agent)
             checked_capability(to.name)
-            agent.route_cache.remember_capability(self._router, agent.agent_id, to)
-            self._agents_with_routes[agent] = None
+            # A cached route would let the next message pass this one while it waits for moving messages.
+            if to.name not in self._key_order.held_until:
+                agent.route_cache.remember_capability(self._router, agent.agent_id, to)
+                self._agents_with_routes[agent] = None
             return await self._send_by_capability(
                 agent.agent_id, partial(self._agents.check_open, agent), to, data, options
             )
@@ -277,6 +282,9 @@ class MessageSender:
         message_id, _ = label or ("", 0)
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
+            if self._key_order.held_until and to.choice in KEYED:
+                await self._key_order.wait(to)
+                options = self._with_ttl_until(options, expires_at)
             check_open()
             destination, outbox = router.choose_with_room(to, from_agent)
             chosen_has_room = has_room(outbox, destination.agent_id)
@@ -301,17 +309,23 @@ class MessageSender:
                 would_get_same_closed_outbox = outbox.closed is not None and self._is_current(outbox)
                 if would_get_same_closed_outbox:
                     raise
-                if ttl_ms:
-                    options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
+                options = self._with_ttl_until(options, expires_at)
                 continue
             if number is None:
                 continue
 
-            # These strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
+            # These strategies count each agent's outstanding messages, and so need prompt acknowledgements.
             if to.choice in COUNTED:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, count=1)
+            elif to.choice in KEYED:
+                self._key_order.note_sent(from_agent, to, destination.agent_id)
             return Receipt(outbox, number, message_id)
+
+    def _with_ttl_until(self, options: SendOptions, expires_at: float) -> SendOptions:
+        if not options.ttl_ms:
+            return options
+        return replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
 
     async def _append_or_give_up(
         self, to: Capability, route: Route, payload: bytes, label: Label | None, own_agent: Destination | None

@@ -48,10 +48,13 @@ class PollingLoop(VirtualLoop):
         self._left_in_iteration -= 1
         return super()._run_next()
 
-    def run_newest(self) -> None:
-        """Run the callback that was scheduled last, as a part of the running one."""
-        context, callback, arguments = self._ready.pop().call
-        context.run(callback, *arguments)
+    def run_scheduled_by(self, schedule: Callable[[], object]) -> None:
+        """Call ``schedule``, and run the callback that it schedules, if any, as a part of the running one."""
+        ready_count = len(self._ready)
+        schedule()
+        if len(self._ready) > ready_count:
+            context, callback, arguments = self._ready.pop().call
+            context.run(callback, *arguments)
 
 
 class BlockingProcess(CoroutineProcess):
@@ -157,6 +160,5 @@ class BlockingProcess(CoroutineProcess):
         for _ in range(max_frames):
             if not unread:
                 return
-            # The node's environment hands a frame over in a callback of its own.
-            self._environment.receive(self.host.now, *unread.popleft())
-            self.loop.run_newest()
+            # The node's environment hands a frame over in a callback of its own, unless the node has left.
+            self.loop.run_scheduled_by(partial(self._environment.receive, self.host.now, *unread.popleft()))

@@ -354,12 +354,12 @@ async def test_no_message_is_repeated_if_a_successor_is_heard_before_the_departu
 
 
 @directed
-async def test_an_unsent_message_with_a_routing_key_does_not_follow_later_ones(mesh):
+async def test_unsent_messages_with_routing_keys_go_to_another_worker_too(mesh):
     desk, planner, _, handlers = await stop_unnoticed(mesh)
     for number in range(20):
         await desk.call(planner.send, Capability(WORK.name, zmesh.Choice.RENDEZVOUS, key=str(number)), b"%d" % number)
     await asyncio.sleep(2)
-    assert 0 < len(handlers[1].got) < 20
+    assert sorted(handlers[1].got) == list(range(20))
 
 
 @directed

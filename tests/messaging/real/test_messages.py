@@ -332,7 +332,8 @@ async def test_a_plain_message_for_an_agent_that_has_just_gone_is_counted(home: 
         seven, nine = await agents(a, b)
         await nine.close()
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)  # the node has it; the agent is a matter of its own
-        assert b.statistics().lost_unknown_agent == 1
+        await until(lambda: b.statistics().lost_unknown_agent == 1, "the receiver has counted it")
+        assert a.statistics().lost_unknown_agent == 1
 
 
 # -- agents of one node ----------------------------------------------------------------------------------------------

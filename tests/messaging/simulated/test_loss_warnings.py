@@ -76,7 +76,9 @@ async def test_each_cause_has_its_own_first_warning(mesh, caplog):
         await sender.send(2, b"")
     await asyncio.sleep(0.5)
     await worker.close()
-    assert [line.split("(")[2].split(")")[0] for line in warnings(caplog)] == ["expired", "agent_closed"]
+    await asyncio.sleep(0.5)
+    causes = [line.split("(")[2].split(")")[0] for line in warnings(caplog)]
+    assert causes == ["expired", "agent_closed", "agent_closed"]  # The sender's node warns of the stop too.
 
 
 @simulated

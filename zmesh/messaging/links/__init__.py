@@ -16,6 +16,7 @@ records of different kinds.
 - ``dispatcher``: passes each incoming record to the component for its kind.
 - ``access_check``: authorizes incoming messages by the policy.
 - ``receipts``: whether a message was sent, delivered and handled.
+- ``work_returns``: tells senders which messages still wait, and gives up those that they recall.
 - ``status_reports``: what this node knows about a message id.
 - ``node_rpc``: requests from one node to another.
 """

@@ -11,7 +11,7 @@ behind it too. For example, the credit for a stream must not arrive before the r
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final, NamedTuple
 
@@ -129,6 +129,14 @@ class MessageAccessCheck:
                         records.callbacks.append(then)
                     return True
         return False
+
+    def held_from(self, origin: Origin) -> Iterator[tuple[int, range]]:
+        """Yield the receiving agent and the numbers of each record group of a session that waits for authorization."""
+        for queue in self._waiting.values():
+            for records in queue:
+                if records.outbox.origin is origin:
+                    group = records.record_group
+                    yield group.to_agent, range(records.first, records.first + len(group.payloads))
 
     def _verdict(self, outbox: Outbox, record_group: RecordGroup) -> bool | None:
         """Whether the policy allows a record group. Returns None if its sender is not known yet."""

@@ -22,6 +22,7 @@ from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
 from zmesh.messaging.links.receipts import DeliveryStatus, OutcomeReporter
+from zmesh.messaging.links.work_returns import WorkReturns
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
@@ -32,9 +33,12 @@ from zmesh.messaging.pending_requests import REFUSED, OpenRequests
 from zmesh.messaging.protocol.control_codec import (
     AllowanceUpdate,
     AskOutcome,
+    AskWaiting,
     ControlMessage,
     OutcomeReport,
+    RecallWork,
     RefusalReport,
+    ReturnVerdict,
     decode_control,
 )
 from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup, TopicControl
@@ -99,6 +103,7 @@ class RecordDispatcher:
         self._interleaved = InterleavedDelivery(runtime, mailboxes, self.deliver)
         self.outcome_reporter = OutcomeReporter(runtime, mailboxes, self._access_check)
         self.delivery_status = DeliveryStatus(runtime, self.outcome_reporter)
+        work_returns = WorkReturns(runtime.losses, mailboxes, self._access_check)
         self._receivers_by_kind: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
         self._topic_controls: TopicControlReceiver | None = None
@@ -109,6 +114,9 @@ class RecordDispatcher:
         self.register_control(OutcomeReport, self.delivery_status.receive_outcome)
         self.register_control(RefusalReport, self.delivery_status.refused)
         self.register_control(AllowanceUpdate, self.full_mailboxes.receive_control)
+        self.register_control(AskWaiting, work_returns.report_waiting)
+        self.register_control(RecallWork, work_returns.give_back)
+        self.register_control(ReturnVerdict, runtime.losses.returns.receive_verdict)
 
     # -- dispatching ---------------------------------------------------------------------------------------------------
 
@@ -292,6 +300,7 @@ class RecordDispatcher:
         self.requests.fail(outbox, error)
         self.delivery_status.fail(outbox, error)
         self.full_mailboxes.fail(outbox, error)
+        self._runtime.losses.returns.end_session(outbox)
         for callback in self.on_session_lost:
             callback(outbox.origin.node_id, error, None)
 
@@ -306,6 +315,7 @@ class RecordDispatcher:
         )
         self.requests.fail_below(outbox, below, PeerLost(reason))
         self.delivery_status.ask_again(outbox)
+        self._runtime.losses.returns.end_session(outbox)
         self.full_mailboxes.forget(outbox)
         for callback in self.on_session_lost:
             callback(outbox.origin.node_id, PeerLost(reason), below)

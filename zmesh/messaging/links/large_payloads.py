@@ -283,8 +283,9 @@ class LargePayloadSender:
         self._outbox.flush()
         number = self._outbox.next_record
         self._outbox.next_record = number + 1
-        if self._outbox.capabilities is not None:
-            self._outbox.capabilities[number] = self._outbox.last_capability = route.capability
+        if route.capability is not None and end == len(view):
+            payload = bytes(view.obj)  # The object is already ``bytes``, so this copies nothing.
+            self._outbox.keep(route, [payload], record_group.ids, record_group.timestamps)
         # Chunks are small while the congestion window is small. The window grows only when acknowledgements arrive, so
         # ask the peer to acknowledge a small chunk immediately.
         wants_prompt_ack = end < len(view) and len(attachment) < ATTACHMENT_BYTES
@@ -391,6 +392,8 @@ class Bundler:
             outbox.correlations.append(correlation)
         self.bundle.append(payload)
         self._next_bundled = outbox.next_record = number + 1
+        if route.capability is not None:
+            outbox.keep(route, [payload])
         outbox.budget -= size
         if outbox.budget <= 0 and not self._grow_bundle(size):
             outbox.flush()

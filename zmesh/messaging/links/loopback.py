@@ -237,6 +237,10 @@ class LocalOutbox(Outbox):
         """Dispatch the control message on this node itself."""
         self._dispatcher.deliver_control(self, control)
 
+    def send_behind_messages(self, control: ControlMessage) -> None:
+        """Dispatch the control message in the next tick, after the delivery that is already scheduled."""
+        self._call_soon(self.send_control, control)
+
     def request_outcome(self, number: int) -> None:
         """Report the outcome to the receipt, once the record has been delivered."""
         delivery_status = self._dispatcher.delivery_status

@@ -30,7 +30,7 @@ from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTim
 from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import HANDLED, OnOutcome
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import Origin, Outbox
+from zmesh.messaging.outbox import DeliveryProgress, Origin, Outbox
 from zmesh.messaging.protocol.control_codec import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
@@ -41,30 +41,6 @@ FORGOTTEN: Final = "forgotten"
 MAX_REFUSED: Final = 10_000
 # The last record numbers of this many ended sessions are remembered.
 MAX_SESSIONS: Final = 1000
-
-
-class DeliveryProgress(Protocol):
-    """Where a ``Receipt`` gets its answers: an outbox, a topic, or a durable message."""
-
-    receipt_prefix: str
-
-    def is_sent(self, number: int) -> bool:
-        """Whether the message has left."""
-
-    def sent(self, number: int) -> Awaitable[None]:
-        """Wait until the message has left."""
-
-    def is_acknowledged(self, number: int) -> bool:
-        """Whether every receiving node has the message."""
-
-    def acknowledged(self, number: int) -> Awaitable[None]:
-        """Wait until every receiving node has the message."""
-
-    def handled(self, number: int) -> Awaitable[None]:
-        """Wait until a handler has returned."""
-
-    def cause_of(self, number: int) -> str:
-        """The cause if the message has failed, as far as this node knows; else empty."""
 
 
 @exported_from("zmesh")
@@ -190,7 +166,19 @@ class DeliveryStatus:
 
     async def handled(self, outbox: Outbox, number: int) -> None:
         """Wait until a message sent over ``outbox`` has been handled. Raises ``MessageFailed``, ``PeerLost``."""
+        if number not in outbox.moved:
+            await self._reported_outcome(outbox, number)
+        if number in outbox.moved:
+            await outbox.moved[number].handled(number)
+
+    async def _reported_outcome(self, outbox: Outbox, number: int) -> None:
+        """Wait until the receiver reports the message as handled, or until it moves to another agent."""
         check_refused(outbox, number)
+        loss = self._runtime.losses.log.find(outbox.receipt_prefix, number)
+        if loss is not None and loss.cause != LossCause.PEER_LOST:
+            raise failure_of(outbox, number, loss.cause, loss.detail)
+        if number < outbox.moves_forgotten_below:
+            raise failure_of(outbox, number, FORGOTTEN, "this node no longer knows which agent has got the message")
         outbox.check_open()
         self._thread.check()
         future: asyncio.Future[None] = self._runtime.loop.create_future()
@@ -234,6 +222,15 @@ class DeliveryStatus:
                     future.set_result(None)
                 else:
                     future.set_exception(failure_of(outbox, number, control.outcome, control.detail))
+
+    def follow(self, outbox: Outbox, numbers: range, progress: DeliveryProgress) -> None:
+        """Let the receipts of messages that move to another agent get their answers from ``progress``."""
+        outbox.moved.update(dict.fromkeys(numbers, progress))
+        asked = self.waiting.get(outbox, {})
+        for number in numbers:
+            for future in asked.pop(number, ()):
+                if not future.done():
+                    future.set_result(None)
 
     def refused(self, outbox: Outbox, control: RefusalReport) -> None:
         """Record messages that the receiver has refused."""

@@ -132,6 +132,8 @@ class MessageReports:
         location = "" if origin is None else self._outcome_reporter.location_of(origin, identity.number)
         if location:
             return report_with(MessageState.DELIVERED, location)
+        if self._runtime.losses.returns.has_moved(prefix, identity.number):
+            return report_with(MessageState.DELIVERED, "returned to its sender, which has given it to another agent")
         if identity.number >= received:
             text = "not received by this node" if received else "this node has no record of it"
             return report_with(UNKNOWN, text)

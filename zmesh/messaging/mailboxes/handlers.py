@@ -36,11 +36,11 @@ from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters
 from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
 from zmesh.messaging.job_work import JobWork
-from zmesh.messaging.losses import Losses
+from zmesh.messaging.losses import CANCELLED_AT_STOP, DROPPED_AT_STOP, Losses, way_back
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
-from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, RefusalReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, RefusalReport, ReturnReason
 from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import Tracing
@@ -723,8 +723,10 @@ class FailureReporter:
         """
         self._statistics.handlers_cancelled += 1
         if batch.reply_to is None:
-            text = "the node shut down while the handler was running"
-            self._record_loss(LossCause.AGENT_CLOSED, [message], text, warns=not batch.is_durable)
+            if (outbox := _outbox_for_returns(batch, message)) is not None:
+                self._losses.give_back(outbox, [message], ReturnReason.CANCELLED)
+            else:
+                self._record_loss(LossCause.AGENT_CLOSED, [message], CANCELLED_AT_STOP, warns=not batch.is_durable)
         self.failures.count_abandoned(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
@@ -796,15 +798,17 @@ class FailureReporter:
         """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
         messages = list(batch.messages)
         reply_to = batch.reply_to
-        if messages and not batch.is_durable:
+        if messages and (outbox := _outbox_for_returns(batch, messages[0])) is not None:
+            self._losses.give_back(outbox, messages, ReturnReason.CLOSED)
+        elif messages and not batch.is_durable:
             # A reader that ends its subscription has chosen not to read the remaining events, and a leaving node not to
             # handle later ones. That does not apply to the events of a queue group, whose origin has no group.
             first = messages[0]
             is_from_topic = first._origin is not None and first._origin.group == first.group
             is_event = first.message_type is MessageType.BROADCAST and is_from_topic
             is_unsubscribed = is_event and batch.position >= self.unsubscribed_at
-            text = "the agent was closed while the message was in its mailbox"
-            self._record_loss(LossCause.AGENT_CLOSED, messages, text, warns=reply_to is None and not is_unsubscribed)
+            warns = reply_to is None and not is_unsubscribed
+            self._record_loss(LossCause.AGENT_CLOSED, messages, DROPPED_AT_STOP, warns=warns)
         for message in messages:
             self.report_closed(message, reply_to)
         return len(messages)
@@ -831,3 +835,9 @@ class FailureReporter:
     ) -> None:
         """Record a loss. Only one-way messages need a warning, because the caller of a request gets an exception."""
         self._losses.record_received(cause, messages, self._agent_id, detail, warns=warns)
+
+
+def _outbox_for_returns(batch: Batch, message: ReceivedMessage) -> Outbox | None:
+    """The way back to the sender of direct one-way messages. Requests and events report their losses differently."""
+    is_direct_one_way = batch.reply_to is None and not batch.is_durable and message.group is None
+    return way_back(batch.origin) if is_direct_one_way else None

@@ -177,7 +177,7 @@ class Target:
         self.weight = weight
         # The distance is 0 on this node, 1 on this machine, 2 in this zone, and 3 elsewhere.
         self.distance = distance
-        # This counts the messages from this node that the agent has yet to answer or acknowledge.
+        # This counts the messages from this node that the agent has yet to answer, acknowledge or begin.
         self.outstanding = 0
         # The agent last reported this many waiting messages and running handlers.
         self.load = 0

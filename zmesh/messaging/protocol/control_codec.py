@@ -636,6 +636,68 @@ class LeaveAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=42
     """Answers ``LeaveNotice``, behind all messages for which the answering node had chosen the leaving one."""
 
 
+class ClosingNotice(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=45):
+    """Tells a sender that an agent is closing, while messages from that sender wait in its mailbox."""
+
+    agent: WireAgentId
+
+
+class RecallWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=46):
+    """Asks a stopping agent for the messages from number ``first`` to below ``end``, if they have not begun."""
+
+    agent: WireAgentId
+    first: WireNumber
+    end: WireNumber
+
+
+class ReturnReason(enum.IntEnum):
+    """Why a receiver gives messages up."""
+
+    RECALLED = 0  # Their agent could still handle them.
+    CLOSED = 1  # Their agent has stopped before it began them.
+    UNKNOWN_AGENT = 2
+    CANCELLED = 3  # The stop has cancelled their handler, so no other agent may get them.
+
+
+class ReturnedWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=47):
+    """Tells a sender that its one-way messages from number ``first`` to below ``end`` will not be handled here."""
+
+    agent: WireAgentId
+    first: WireNumber
+    end: WireNumber
+    from_agent: WireAgentId
+    reason: ReturnReason
+
+
+class ReturnVerdict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=48):
+    """Answers ``ReturnedWork``: the messages go to another agent, or else are lost."""
+
+    first: WireNumber
+    end: WireNumber
+    is_moved: bool
+
+
+class AskWaiting(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
+    """Asks which of the sender's one-way messages with a number less than ``below`` still wait in mailboxes."""
+
+    below: WireNumber
+
+
+class WaitingMessages(msgspec.Struct, array_like=True, gc=False):
+    """The lowest number among a sender's messages that wait for one agent, and how many there are."""
+
+    agent: WireAgentId
+    first: WireNumber
+    count: WireNumber
+
+
+class WaitingReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=50):
+    """Answers ``AskWaiting``. It omits the agents for which nothing waits."""
+
+    below: WireNumber
+    waiting: list[WaitingMessages]
+
+
 # -- encoding ----------------------------------------------------------------------------------------------------------
 
 ControlMessage = (
@@ -684,6 +746,12 @@ ControlMessage = (
     | AskDeadLetters
     | LeaveNotice
     | LeaveAnswer
+    | ClosingNotice
+    | RecallWork
+    | ReturnedWork
+    | ReturnVerdict
+    | AskWaiting
+    | WaitingReport
 )
 
 

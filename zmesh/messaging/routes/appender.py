@@ -12,11 +12,11 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import CONFIRM_S, Link
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Label, Route
-from zmesh.messaging.protocol.frames import Kind
+from zmesh.messaging.protocol.frames import SEALED, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.readiness import WAITS_FOR_READY
-from zmesh.messaging.routes.router import has_room
+from zmesh.messaging.routes.router import Router, has_room
 from zmesh.registry.registry import Registry
 
 
@@ -26,13 +26,14 @@ class MessageAppender:
     The wait counts towards the message's TTL. A handler that sends to its own full mailbox does not wait for itself.
     """
 
-    def __init__(self, plane: DataPlane, registry: Registry, cyclic_sender: CyclicSender) -> None:
+    def __init__(self, plane: DataPlane, registry: Registry, router: Router, cyclic_sender: CyclicSender) -> None:
         self._runtime = plane.runtime
         self._local = plane.local
         self._mailboxes = plane.mailboxes
         self._full_mailboxes = plane.dispatcher.full_mailboxes
         self._requests = plane.requests
         self._registry = registry
+        self._router = router
         self._cyclic_sender = cyclic_sender
 
     async def append(self, route: Route, payload: bytes, label: Label | None = None) -> int:
@@ -139,8 +140,12 @@ class MessageAppender:
         return True
 
     def _continue_after_wait(self, route: Route, expires_at: float | None) -> None:
-        """Update the TTL. With ``wait_for_ready``, raise ``UnknownAgent`` if the receiver has begun to leave."""
+        """Update the TTL. If the receiver has begun to stop, raise an error that makes the caller look for another."""
         node_id = route.outbox.origin.node_id
+        to = route.capability
+        is_replaceable = to is not None and route.message_type < SEALED and self._router.has_lasting_agent(to)
+        if is_replaceable and self._router.is_stopping(route.to_agent, node_id):
+            raise PeerLost(f"agent {route.to_agent} on node {node_id} is stopping")
         if WAITS_FOR_READY.get() and self._registry.table.is_leaving_peer(node_id):
             raise UnknownAgent(f"agent {route.to_agent} is on node {node_id}, which is leaving the mesh")
         self.update_remaining_ttl(route, expires_at)

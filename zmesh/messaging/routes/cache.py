@@ -165,7 +165,7 @@ class CapabilityRoute:
         self._router = router
         self._from_agent = from_agent
         self._capability = capability
-        # The strategies in ``COUNTED`` choose an agent by its number of unacknowledged messages.
+        # The strategies in ``COUNTED`` choose an agent by its number of outstanding messages.
         self._is_counted = capability.choice in COUNTED
         self._route_by_destination: dict[Destination, Route] = {}
 

@@ -1,133 +1,217 @@
-"""Gives messages for a capability to another agent, when the one that was chosen will never handle them.
+"""Gives messages for a capability to another agent, when the one that was chosen stops before it has begun them.
 
-A message that was never transmitted cannot have been handled, so it is safe to send elsewhere once its receiver's
-process has ended (docs/spec/03-data-plane.md, section 8.4). It keeps its id, its timestamp and the rest of its TTL.
+The sender's outbox keeps such messages (``kept_work.py``), and takes them back in three cases:
+
+- *Recalled.* Their agent is stopping, another is available, and the receiver has given them up on request.
+- *Dropped.* Their agent has stopped before a recall could reach it, and the receiver has reported that.
+- *Unsent.* They were never transmitted, and their receiver's process has ended.
+
+In each case no handler has begun them, and none will. ``links/work_returns.py`` has the receiver's side.
 """
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator
-from itertools import pairwise
-from math import inf
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from math import ceil
+from operator import attrgetter
+from typing import Final
 
-from zmesh.base.model import MessageState
-from zmesh.errors import MessageFailed, NetworkError, PeerLost
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from zmesh.errors import NetworkError
+from zmesh.messaging.kept_work import ASK_AFTER_BYTES, KeptRun
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
-from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.losses import without_interleaving
-from zmesh.messaging.outbox import Label, Outbox, Route
-from zmesh.messaging.protocol.frames import (
-    SEALED,
-    Kind,
-    ReceivedFrame,
-    RecordGroup,
-    decode_frame,
-    record_count,
-    trace_of,
+from zmesh.messaging.losses import loss_of
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.protocol.control_codec import (
+    ClosingNotice,
+    OutcomeReport,
+    RecallWork,
+    ReturnedWork,
+    ReturnReason,
+    ReturnVerdict,
+    WaitingReport,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.session import UnacknowledgedFrame
-from zmesh.messaging.routes.appender import MessageAppender
-from zmesh.messaging.routes.router import KEYED, Router
+from zmesh.messaging.routes.key_order import KeyOrder
+from zmesh.messaging.routes.moved_batch import MovedBatch
+from zmesh.messaging.routes.router import KEYED, Destination, Router
+
+# A closing agent is avoided for this long. By then, the registry has removed it, or lists a new agent with its id.
+CLOSING_S: Final = 3.0
+# While messages wait in a mailbox, their sender asks about them at this interval, to free them once they have begun.
+ASK_AGAIN_S: Final = 1.0
+# The receipts of this many messages of one session can follow them. A mailbox holds a tenth of that by default.
+MAX_MOVED: Final = 100_000
 
 
-class MovedBatch:
-    """Consecutive messages with one route, which go to another agent. It answers their original receipts.
+class _Recall(Struct):
+    """A recall, which is over once its outbox has a ``WaitingReport`` for the messages with numbers under ``below``."""
 
-    The messages keep their numbers, from ``first`` on. Each that is forwarded gets a new receipt in ``forwarded``, to
-    which its original receipt then refers. If the batch fails, the others have its ``cause``.
-    """
-
-    def __init__(self, route: Route, payloads: list[bytes], first: int, queued_at: float, timestamp: int) -> None:
-        self.route = route
-        self.payloads = deque(payloads)
-        self.receipt_prefix = route.outbox.receipt_prefix
-        self.first = first
-        self.expires_at = queued_at + route.ttl_ms / 1000 if route.ttl_ms else inf
-        self.labels: list[Label] = []  # The list is empty unless the user has chosen ids and timestamps.
-        self.forwarded: list[Receipt] = []
-        self.cause = ""
-        self._detail = ""
-        self._timestamp = timestamp
-        self._is_finished = asyncio.Event()
-
-    @property
-    def next_number(self) -> int:
-        return self.first + len(self.forwarded)
-
-    def label_of(self, number: int) -> Label:
-        """The original id and timestamp of a message."""
-        if self.labels:
-            return self.labels[number - self.first]
-        return f"{self.receipt_prefix}{number:x}", self._timestamp
-
-    def mark_forwarded(self, outbox: Outbox, number: int) -> None:
-        self.payloads.popleft()
-        self.forwarded.append(Receipt(outbox, number))
-        if not self.payloads:
-            self._is_finished.set()
-
-    def fail(self, cause: LossCause, detail: str) -> None:
-        self.cause = cause
-        self._detail = detail
-        self.payloads.clear()
-        self._is_finished.set()
-
-    # -- ``DeliveryProgress`` ------------------------------------------------------------------------------------------
-
-    def _receipt_of(self, number: int) -> Receipt | None:
-        index = number - self.first
-        return self.forwarded[index] if index < len(self.forwarded) else None
-
-    async def _wait_for_receipt(self, number: int) -> Receipt:
-        if self._receipt_of(number) is None:
-            await self._is_finished.wait()
-        receipt = self._receipt_of(number)
-        if receipt is not None:
-            return receipt
-        if self.cause == LossCause.EXPIRED:
-            message_id, _ = self.label_of(number)
-            raise MessageFailed(message_id, self.cause, self._detail)
-        raise PeerLost(self._detail)
-
-    def is_sent(self, number: int) -> bool:
-        receipt = self._receipt_of(number)
-        return receipt is not None and receipt.state is not MessageState.QUEUED
-
-    def is_acknowledged(self, number: int) -> bool:
-        receipt = self._receipt_of(number)
-        return receipt is not None and receipt.is_delivered
-
-    def cause_of(self, number: int) -> str:
-        receipt = self._receipt_of(number)
-        return self.cause if receipt is None else receipt.cause
-
-    async def sent(self, number: int) -> None:
-        await (await self._wait_for_receipt(number)).sent()
-
-    async def acknowledged(self, number: int) -> None:
-        await (await self._wait_for_receipt(number)).delivered()
-
-    async def handled(self, number: int) -> None:
-        await (await self._wait_for_receipt(number)).handled()
+    below: int = 0
+    # Messages with a routing key wait for that end, because a stopping agent can return later ones first.
+    keyed: list[MovedBatch] = field(default_factory=list)
 
 
 class Reassigner:
-    """Moves messages from the link that they were appended to, to an agent with their capability on another node.
+    """Takes messages back from an agent that stops, and sends them to others with the capability.
 
-    The link keeps each moved message's batch in ``moved``, so that the sender's receipt follows the message.
+    For example, worker A has a backlog when it gets SIGTERM, and its node announces maintenance. ``mesh_changed`` finds
+    that B has the capability too, and recalls the messages. A returns the numbers of those that still wait, and a task
+    sends the kept copies to B: in order, with their ids and timestamps, and with the rest of their TTLs.
+
+    Moved messages may overfill a mailbox, as one window of new messages may. So no stop waits for another's handlers.
     """
 
-    def __init__(self, plane: DataPlane, router: Router, appender: MessageAppender) -> None:
+    def __init__(self, plane: DataPlane, router: Router, forget_routes: Callable[[], None]) -> None:
+        """``forget_routes`` discards this node's cached routes, and then calls ``mesh_changed``."""
         self._runtime = plane.runtime
+        self._loop = plane.runtime.loop
         self._links = plane.links
+        self._local = plane.local
+        self._mailboxes = plane.mailboxes
         self._requests = plane.requests
+        self._delivery_status = plane.dispatcher.delivery_status
         self._router = router
-        self._appender = appender
+        self._forget_routes = forget_routes
+        self.key_order = KeyOrder(self._loop)
+        self._recalls: dict[Outbox, _Recall] = {}
+        self._moving: deque[MovedBatch] = deque()
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+        self._asking_again: dict[Outbox, None] = {}
+        self._is_leaving = False
+        plane.dispatcher.register_control(ClosingNotice, self._receive_notice)
+        plane.dispatcher.register_control(ReturnedWork, self._receive_returned)
+        plane.dispatcher.register_control(WaitingReport, self._receive_waiting)
+        plane.dispatcher.on_session_lost.append(self._session_lost)
+        plane.runtime.on_close.append(self._fail_moving)
+
+    # -- recalling -----------------------------------------------------------------------------------------------------
+
+    def mesh_changed(self) -> None:
+        """Recall the work of each stopping agent that another could take."""
+        if self._is_leaving:
+            return
+        for outbox in (self._local, *self._links.all()):
+            if outbox.has_kept_work and outbox.closed is None and not outbox.is_abandoned:
+                self._recall(outbox)
+
+    def _recall(self, outbox: Outbox) -> None:
+        outbox.end_record_group()
+        recalls = []
+        for agent_id, runs in outbox.kept.by_agent.items():
+            if self._router.is_stopping(agent_id, outbox.origin.node_id):
+                recalls += self._recalls_of(agent_id, runs)
+        if recalls:
+            for recall in recalls:
+                outbox.send_behind_messages(recall)
+            self._recalls.setdefault(outbox, _Recall()).below = outbox.next_record
+            self._is_idle.clear()
+            outbox.ask_waiting()
+
+    def _recalls_of(self, agent_id: int, runs: list[KeptRun[Route]]) -> list[RecallWork]:
+        """Return a recall for each range of consecutive messages that may move."""
+        recalls: list[RecallWork] = []
+        for run in runs:
+            if self._may_move(run.route):
+                self._hold_key(run.route)
+                is_continued = recalls and recalls[-1].end == run.first
+                first = recalls.pop().first if is_continued else run.first
+                recalls.append(RecallWork(agent_id, first, run.end))
+        return recalls
+
+    def _may_move(self, route: Route) -> bool:
+        to = route.capability
+        # Under a policy, a receiver cannot authorize a message from an agent that is no longer registered.
+        can_be_authorized = route.from_agent in self._mailboxes or self._runtime.access.enforced_or_observed is None
+        return to is not None and to.node is None and can_be_authorized and self._router.has_lasting_agent(to)
+
+    def _hold_key(self, route: Route) -> None:
+        if route.capability is not None and route.capability.choice in KEYED:
+            self.key_order.hold(route.capability)
+
+    def _receive_notice(self, outbox: Outbox, notice: ClosingNotice) -> None:
+        closing = self._router.known(notice.agent, outbox.origin.node_id)
+        if closing is not None:
+            self._avoid(closing)
+
+    def _avoid(self, closing: Destination) -> None:
+        if not closing.is_closing:
+            self._runtime.tasks.spawn(self._stop_avoiding(closing))
+        closing.is_closing = True
+        self._forget_routes()
+
+    async def _stop_avoiding(self, closing: Destination) -> None:
+        await asyncio.sleep(CLOSING_S)
+        closing.is_closing = False
+        self._forget_routes()
+
+    def _receive_waiting(self, outbox: Outbox, report: WaitingReport) -> None:
+        kept = outbox.kept
+        kept.is_asking = False
+        kept.release(report)
+        self._router.receive_waiting(outbox, report)
+        if outbox in self._recalls and report.below >= self._recalls[outbox].below:
+            self._end_recall(outbox)
+        if kept.unasked_bytes > ASK_AFTER_BYTES:
+            outbox.ask_waiting()
+        elif report.waiting and outbox not in self._asking_again:
+            self._asking_again[outbox] = None
+            self._runtime.tasks.spawn(self._ask_again(outbox))
+
+    async def _ask_again(self, outbox: Outbox) -> None:
+        await asyncio.sleep(ASK_AGAIN_S)
+        del self._asking_again[outbox]
+        if (outbox.kept.by_agent or self._router.counts_messages_of(outbox)) and not outbox.kept.is_asking:
+            outbox.ask_waiting()
+
+    def _session_lost(self, node_id: str, _error: NetworkError, _below: int | None) -> None:
+        """Stop waiting for the answers of a node."""
+        if (link := self._links.get(node_id)) is not None:
+            link.kept.is_asking = False
+        for outbox in list(self._recalls):
+            if outbox.origin.node_id == node_id:
+                self._end_recall(outbox)
+
+    def _end_recall(self, outbox: Outbox) -> None:
+        for batch in sorted(self._recalls.pop(outbox).keyed, key=attrgetter("first")):
+            self._enqueue(batch)
+        self._check_idle()
+
+    # -- taking messages back ------------------------------------------------------------------------------------------
+
+    def _receive_returned(self, outbox: Outbox, returned: ReturnedWork) -> None:
+        """Move the messages that a receiver has given up, or record their loss. Then tell the receiver which it is."""
+        numbers = range(returned.first, min(returned.end, outbox.next_record))
+        runs = self._take_movable(outbox, returned, numbers)
+        for run in runs:
+            self._move(run, is_recalled=returned.reason is ReturnReason.RECALLED)
+        cause, detail = loss_of(returned, outbox.origin.node_id)
+        lost = list(_gaps(numbers, runs))
+        for gap in lost:
+            self._delivery_status.receive_outcome(outbox, OutcomeReport(gap.start, cause, detail, len(gap)))
+            # Within one node, the verdict records the loss.
+            if outbox is not self._local:
+                self._record_loss(outbox, gap, cause, detail, returned.from_agent, returned.agent)
+        outbox.send_optional_control(ReturnVerdict(returned.first, returned.end, is_moved=not lost))
+
+    def _take_movable(self, outbox: Outbox, returned: ReturnedWork, numbers: range) -> list[KeptRun[Route]]:
+        runs = outbox.kept.take(returned.agent, numbers)
+        if returned.reason is ReturnReason.RECALLED:
+            return runs
+        if returned.reason is ReturnReason.CANCELLED:
+            return []
+        closed = self._router.known(returned.agent, outbox.origin.node_id)
+        if runs and closed is not None and not closed.is_closing:
+            self._avoid(closed)
+        return [run for run in runs if self._may_move(run.route)]
 
     def take_unsent(self, node_id: str) -> None:
         """Take the unsent messages and requests from the link to a process that has ended.
@@ -138,120 +222,154 @@ class Reassigner:
         if link is None:
             return
         link.flush()
-        for batch in _unsent_batches(link):
-            self.reassign(link, batch)
+        unsent = range(link.sent_below, link.next_record)
+        runs = [run for agent_id in list(link.kept.by_agent) for run in link.kept.take(agent_id, unsent)]
+        for run in runs:
+            self._move(run, is_recalled=False)
         has_failed_requests = self._requests.fail_unsent(link)
-        if link.moved or has_failed_requests or link.has_waiting_senders:
+        if runs or has_failed_requests or link.has_waiting_senders:
             link.abandon()
 
-    def reassign(self, link: Link, batch: MovedBatch) -> bool:
-        """Send a link's messages to an agent on another node. Returns False if no such agent may take them."""
-        route = batch.route
-        capability = route.capability
-        # Messages with a routing key could arrive behind later ones. Only the chosen node can read a sealed message.
-        if capability is None or capability.choice in KEYED or route.message_type >= SEALED:
-            return False
-        try:
-            candidates = self._router.candidates(capability.name, capability.node)
-            departed = [candidate for candidate in candidates if candidate.node_id == link.node_id]
-            other = self._router.choose_by_id(capability, route.from_agent, departed)
-        except NetworkError:
-            return False
-        route.to_agent = other.agent_id
-        route.outbox = self._router.outbox_to(other)
-        link.moved.update(dict.fromkeys(range(batch.first, batch.first + len(batch.payloads)), batch))
-        self._runtime.tasks.spawn(self._forward(batch))
-        return True
+    def _move(self, run: KeptRun[Route], *, is_recalled: bool) -> None:
+        route = run.route
+        if route.capability is None:
+            raise AssertionError("an outbox keeps only messages to capabilities")
+        timestamp = self._runtime.wall_ms() - round((self._loop.time() - run.sent_at) * 1000)
+        batch = MovedBatch(run, route.capability, timestamp, is_recalled=is_recalled)
+        _forget_old_moves(route.outbox)
+        self._delivery_status.follow(route.outbox, range(run.first, run.end), batch)
+        self._hold_key(route)
+        self._is_idle.clear()
+        if batch.to.choice in KEYED and route.outbox in self._recalls:
+            self._recalls[route.outbox].keyed.append(batch)
+        else:
+            self._enqueue(batch)
+
+    # -- forwarding ----------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, batch: MovedBatch) -> None:
+        self._moving.append(batch)
+        if len(self._moving) == 1:
+            self._runtime.tasks.spawn(self._forward_all())
+
+    async def _forward_all(self) -> None:
+        while self._moving:
+            batch = self._moving[0]
+            try:
+                async with asyncio.timeout_at(batch.expires_at if batch.route.ttl_ms else None):
+                    await self._forward(batch)
+            except TimeoutError:
+                detail = f"the message's TTL of {batch.route.ttl_ms} ms expired before it could go to another agent"
+                self._fail(batch, LossCause.EXPIRED, detail)
+            except NetworkError as error:
+                self._fail(batch, LossCause.PEER_LOST, f"its agent has stopped, and no other could take it: {error}")
+            self._moving.popleft()
+        self._check_idle()
 
     async def _forward(self, batch: MovedBatch) -> None:
-        route = batch.route
-        expired = f"the message's TTL of {route.ttl_ms} ms expired before it could be given to agent {route.to_agent}"
-        try:
-            while batch.payloads:
-                number = await self._append_next(batch)
-                batch.mark_forwarded(route.outbox, number)
-        except TimeoutError:
-            self._fail(batch, LossCause.EXPIRED, expired)
-        except NetworkError as error:
-            self._fail(batch, LossCause.PEER_LOST, str(error))
-        except asyncio.CancelledError:
-            self._fail(batch, LossCause.PEER_LOST, "this node has left the mesh")
-            raise
+        """Append a batch's messages for other agents. Raises ``TimeoutError`` at their TTL, or ``NetworkError``."""
+        route = batch.route.copy()
+        while batch.payloads:
+            outbox, agent_id = self._choose(batch)
+            payload = batch.payloads[0]
+            if outbox.budget <= 0:
+                await self._requests.unless_dead(outbox, outbox.wait_for_room(len(payload), route.priority))
+            ttl_ms = self._remaining_ttl_ms(batch)
+            # Messages that share a route also share a record group.
+            if (outbox, agent_id, ttl_ms) != (route.outbox, route.to_agent, route.ttl_ms):
+                route = replace(route, outbox=outbox, to_agent=agent_id, ttl_ms=ttl_ms, payloads=None)
+            outbox.check_open()
+            number = await outbox.append_with_credit(route, payload, batch.label_of(batch.next_number))
+            batch.mark_forwarded(outbox, number)
+            if batch.to.choice in KEYED:
+                self.key_order.note_moved(route.from_agent, batch.to, agent_id, batch.sent_at)
 
-    async def _append_next(self, batch: MovedBatch) -> int:
-        """Append the next message once there is room, and return its new number. Raises ``TimeoutError`` at its TTL."""
-        route = batch.route
-        payload = batch.payloads[0]
-        label = batch.label_of(batch.next_number)
-        if not route.ttl_ms:
-            return await self._appender.wait_and_append(route, payload, label)
-        left_s = batch.expires_at - self._runtime.clock()
-        if left_s <= 0:
+    def _choose(self, batch: MovedBatch) -> tuple[Outbox, int]:
+        """Return the outbox and the id of the agent for a batch's next message. Raises ``NetworkError``."""
+        first_choice = batch.route
+        if batch.is_recalled and not self._router.has_lasting_agent(batch.to):
+            # The other agents have stopped too since the recall, so the first finishes the work, or reports its loss.
+            return first_choice.outbox, first_choice.to_agent
+        destination, outbox = self._router.choose_with_room(batch.to, first_choice.from_agent)
+        return outbox, destination.agent_id
+
+    def _remaining_ttl_ms(self, batch: MovedBatch) -> int:
+        if not batch.route.ttl_ms:
+            return 0
+        left_ms = ceil((batch.expires_at - self._loop.time()) * 1000)
+        if left_ms <= 0:
             raise TimeoutError
-        route = route.copy()
-        self._appender.update_remaining_ttl(route, batch.expires_at)
-        async with asyncio.timeout(left_s):
-            return await self._appender.wait_and_append(route, payload, label, batch.expires_at)
+        return min(left_ms, batch.route.ttl_ms)
 
     def _fail(self, batch: MovedBatch, cause: LossCause, detail: str) -> None:
-        self._runtime.losses.record(
-            cause,
-            batch.receipt_prefix,
-            batch.next_number,
-            len(batch.payloads),
-            detail=detail,
-            to_node=batch.route.outbox.origin.node_id,
-            from_agent=batch.route.from_agent,
-            to_agent=batch.route.to_agent,
-            ids=[message_id for message_id, _ in batch.labels[len(batch.forwarded) :]],
-        )
+        route = batch.route
+        numbers = range(batch.next_number, batch.next_number + len(batch.payloads))
+        ids = [message_id for message_id, _ in batch.labels[len(batch.forwarded) :]]
+        self._record_loss(route.outbox, numbers, cause, detail, route.from_agent, route.to_agent, ids)
         batch.fail(cause, detail)
 
+    def _record_loss(
+        self,
+        outbox: Outbox,
+        numbers: range,
+        cause: LossCause,
+        detail: str,
+        from_agent: int,
+        to_agent: int,
+        ids: Sequence[str] = (),
+    ) -> None:
+        self._runtime.losses.record(
+            cause,
+            outbox.receipt_prefix,
+            numbers.start,
+            len(numbers),
+            detail=detail,
+            to_node=outbox.origin.node_id,
+            from_agent=from_agent,
+            to_agent=to_agent,
+            ids=ids,
+        )
 
-def _unsent_batches(link: Link) -> Iterator[MovedBatch]:
-    """Yield the link's messages that were never transmitted, and have not been moved."""
-    capabilities = {0: None} | (link.capabilities or {})
-    changes = list(capabilities)
-    for frame in link.sending.held:
-        if frame.first < link.sent_below:
-            continue
-        decoded = decode_frame(frame.parts[0])
-        for first, group in without_interleaving(_with_payloads(frame, decoded)):
-            if group.kind is not Kind.MESSAGE or not group.payloads:
-                continue
-            header = group.to_agent, group.from_agent, group.message_type, group.priority, group.ttl_ms
-            labels = list(zip(group.ids or (), group.timestamps or (), strict=True))
-            # A route has only one trace, so messages that each have their own need a batch each.
-            parents = getattr(group, "parents", None)
-            count = len(group.payloads)
-            # It also has only one capability.
-            within = changes[bisect_right(changes, first) : bisect_right(changes, first + count - 1)]
-            bounds = range(count + 1) if parents else [0, *(number - first for number in within), count]
-            for start, end in pairwise(bounds):
-                if first + start in link.moved:
-                    continue
-                trace = {"traceparent": parents[start]} if parents else trace_of(group)
-                route = Route(link, Kind.MESSAGE, *header, trace, group.encoding)
-                route.capability = capabilities[changes[bisect_right(changes, first + start) - 1]]
-                payloads = group.payloads[start:end]
-                batch = MovedBatch(route, payloads, first + start, frame.committed_at, decoded.timestamp)
-                batch.labels = labels[start:end]
-                yield batch
+    # -- stopping ------------------------------------------------------------------------------------------------------
+
+    def _check_idle(self) -> None:
+        if not self._recalls and not self._moving:
+            self._is_idle.set()
+            self.key_order.release()
+
+    async def finish(self, timeout_s: float) -> None:
+        """Recall no more work, because this node leaves, and wait for the work that is moving."""
+        self._is_leaving = True
+        for outbox in list(self._recalls):
+            if isinstance(outbox, Link) and not outbox.is_reachable:
+                self._end_recall(outbox)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._is_idle.wait()
+
+    def _fail_moving(self) -> None:
+        keyed = [batch for recall in self._recalls.values() for batch in recall.keyed]
+        for batch in (*self._moving, *keyed):
+            self._fail(batch, LossCause.PEER_LOST, "this node has left the mesh")
+        self._moving.clear()
+        self._recalls.clear()
 
 
-def _with_payloads(frame: UnacknowledgedFrame, decoded: ReceivedFrame) -> Iterator[tuple[int, RecordGroup]]:
-    """Yield a frame's (first number, record group) pairs, with the attached payloads put back in their records."""
-    attachments = deque(frame.parts[1:])
-    number = frame.first
-    for group in decoded.record_groups:
-        if group.part is None:
-            for index in range(min(len(group.payloads), len(attachments))):
-                group.payloads[index] = bytes(attachments.popleft())
-        else:
-            # The last chunk stands for the message. Like every chunk, it is a view of the whole payload.
-            total_bytes, offset = group.part
-            chunk = memoryview(attachments[0])
-            if offset + len(chunk) == total_bytes:
-                group.payloads = [bytes(chunk.obj)]
-        yield number, group
-        number += record_count(group)
+def _gaps(numbers: range, runs: list[KeptRun[Route]]) -> Iterator[range]:
+    """Yield the ranges of those numbers that belong to none of the runs."""
+    start = numbers.start
+    for run in runs:
+        if start < run.first:
+            yield range(start, run.first)
+        start = run.end
+    if start < numbers.stop:
+        yield range(start, numbers.stop)
+
+
+def _forget_old_moves(outbox: Outbox) -> None:
+    """Bound the memory of a session that outlives many agents. Its oldest receipts then raise "forgotten"."""
+    if len(outbox.moved) > MAX_MOVED:
+        forgotten = [number for number in islice(outbox.moved, MAX_MOVED // 2) if outbox.is_acknowledged(number)]
+        for number in forgotten:
+            del outbox.moved[number]
+            outbox.moves_forgotten_below = max(outbox.moves_forgotten_below, number + 1)
