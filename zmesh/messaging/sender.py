@@ -341,7 +341,8 @@ class MessageSender:
         if not needs_outbox:
             waiting_for_any_agent = self._router.wait_for_room(to, route.from_agent, len(payload))
             # ``unless_dead`` ends a wait with ``PeerLost`` if the chosen agent's node dies.
-            has_found_room = await self._requests.unless_dead(route.outbox, waiting_for_any_agent)
+            with self._mailboxes.sending(route.from_agent):
+                has_found_room = await self._requests.unless_dead(route.outbox, waiting_for_any_agent)
             if has_found_room:
                 return None
         return await self._requests.unless_dead(route.outbox, self._appender.append(route, payload, label))

@@ -212,6 +212,9 @@ class BatchStream(Protocol):
 class TopicBackend(Protocol):
     """Publishes packed values and opens subscriptions."""
 
+    progress_interval_s: float
+    """A subscription that needs longer than this for a batch calls ``report_progress``, at this interval."""
+
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]: ...
 
     async def flush(self, topic: str) -> None:
@@ -219,7 +222,7 @@ class TopicBackend(Protocol):
 
     async def reject(self, rejection: EventRejection) -> None: ...
 
-    async def report_progress(self, agent_id: int) -> None:
-        """Tell the node that a subscription's reader is still working through its batch."""
+    async def report_progress(self, agent_id: int, events_left: int) -> EventBatch | None:
+        """Tell the node that a reader is still working through its batch. May return urgent events to handle first."""
 
     def subscribe(self, options: SubscribeOptions) -> BatchStream: ...

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -44,8 +44,6 @@ from zmesh.topics.class_names import OWN_CLASS, decode_event, header_of
 T = TypeVar("T")
 # The end of a ``with`` block waits this long for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
-# A subscription that needs longer than this for a batch reports its progress to the node, at this interval.
-PROGRESS_INTERVAL_S: Final = 0.5
 
 
 class _Reading(Struct, frozen=True):
@@ -300,6 +298,15 @@ def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
         raise Mismatch("", f"got `{type(value).__name__}`")
 
 
+def _with_sources(batch: EventBatch) -> Iterator[tuple[EncodedEvent, tuple[int, str, int, str]]]:
+    """Pair each event with its source. A source describes a run of events, and begins with their count."""
+    sources = []
+    for source in batch.sources:
+        event_count, *_ = source
+        sources += [source] * event_count
+    return zip(batch.events, sources, strict=True)
+
+
 @exported_from("zmesh")
 class Subscription(Generic[T]):
     """The events of a topic, which ``Topic.subscribe`` returns. One task at a time can read it.
@@ -411,8 +418,8 @@ class Subscription(Generic[T]):
     # -- reading -------------------------------------------------------------------------------------------------------
     #
     # The node sends events in batches. ``_fetch`` buffers one batch, and ``_take`` returns its events one by one. The
-    # node hears nothing meanwhile, and might take a slow reader for a stalled one. So every ``PROGRESS_INTERVAL_S``,
-    # ``_take`` returns None although events remain, and ``_wait`` reports progress before it takes the next one.
+    # node hears nothing meanwhile, and might take a slow reader for a stalled one. So at intervals, ``_take`` returns
+    # None although events remain, and ``_wait`` reports progress before it takes the next one.
 
     def _take(self) -> Event[T] | None:
         """Return the next event that has arrived and can be decoded, unless a progress report must come first."""
@@ -449,11 +456,16 @@ class Subscription(Generic[T]):
         return None
 
     async def _report_progress(self) -> None:
-        """Tell the node that the reader is still working through a batch, so that it does not count as stalled."""
+        """Tell the node that the reader is still working through a batch, so that it does not count as stalled.
+
+        The node may answer with urgent events, which overtake the rest of the batch.
+        """
         try:
-            await self._backend.report_progress(self._agent_id)
+            urgent = await self._backend.report_progress(self._agent_id, len(self._events))
+            if urgent is not None and not self._is_closed:
+                self._events.extendleft(reversed(list(_with_sources(urgent))))
         finally:
-            self._report_at = self._ensure_stream().clock() + PROGRESS_INTERVAL_S
+            self._report_at = self._ensure_stream().clock() + self._backend.progress_interval_s
 
     def _ensure_stream(self) -> BatchStream:
         if self._stream is None:
@@ -487,17 +499,12 @@ class Subscription(Generic[T]):
         if batch is None:
             self._is_closed = True
             return
-        self._report_at = stream.clock() + PROGRESS_INTERVAL_S
+        self._report_at = stream.clock() + self._backend.progress_interval_s
         self._accept_batch(batch)
 
     def _accept_batch(self, batch: EventBatch) -> None:
         """Queue each event of a batch with its source, and note what the batch says about the subscription."""
-        # A source describes a run of events, and begins with their count.
-        sources = []
-        for source in batch.sources:
-            event_count, *_ = source
-            sources += [source] * event_count
-        self._events.extend(zip(batch.events, sources, strict=True))
+        self._events.extend(_with_sources(batch))
 
         if batch.is_first:
             self._agent_id = batch.agent_id

@@ -1,9 +1,11 @@
 """Which calls end a mailbox's turn, and how long the node then reads its sockets."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
+from zmesh import MessagePriority
 from zmesh.base.statistics import Counters
 from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns, TurnScheduler
 from zmesh.messaging.protocol.backpressure import PriorityQueue
@@ -20,7 +22,7 @@ class TimedHandler:
         self.statistics = Counters()
         loop = SimpleNamespace(call_later=self.call_later)
         waits = SimpleNamespace(record_stall=lambda now, late_s: None)
-        scheduler = TurnScheduler(loop, lambda: self.now, self.statistics, waits)
+        scheduler = self.scheduler = TurnScheduler(loop, lambda: self.now, self.statistics, waits)
         scheduler.local = SimpleNamespace(next_record=1, charge_wait=lambda below, wait_s: None)
         self.turns = Turns(scheduler, PriorityQueue(), on_turn=lambda: None)
 
@@ -96,3 +98,27 @@ def test_a_call_that_may_only_have_waited_does_not_end_the_turn(seconds, is_late
     handler.turns.check_at = handler.now + CHECK_INTERVAL_S
     handler.block(seconds)
     assert (handler.turns.may_have_blocked(), handler.turns.is_held) == (is_late, False)
+
+
+class CountingQueue(PriorityQueue):
+    visits = 0
+
+    def __iter__(self):
+        self.visits += 1
+        return super().__iter__()
+
+
+def test_choosing_a_turn_does_not_visit_the_other_held_mailboxes():
+    handler = TimedHandler()
+    queue = CountingQueue()
+    order = []
+    mailboxes = [Turns(handler.scheduler, queue, on_turn=partial(order.append, number)) for number in range(200)]
+    for turns in mailboxes:
+        handler.scheduler.add(turns)
+    mailboxes[150].prioritize(MessagePriority.HIGH)
+    mailboxes[199].prioritize(MessagePriority.CRITICAL)
+    while handler.scheduled:
+        _, tick = handler.scheduled.pop()
+        tick()
+    assert order == [199, 150, *range(150), *range(151, 199)]
+    assert queue.visits == len(mailboxes)

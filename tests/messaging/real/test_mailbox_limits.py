@@ -26,9 +26,10 @@ PLACES = pytest.mark.parametrize("is_local", [False, True], ids=["remote", "loca
 class Pusher:
     """Sends numbers for as long as it may."""
 
-    def __init__(self, agent: zmesh.Agent, to: int, size: int = 0, *, yields: bool = True) -> None:
+    def __init__(self, agent: zmesh.Agent, to: int, size: int = 0, *, yields: bool = True, burst: int = 10) -> None:
         self._agent, self._to, self._size = agent, to, size
         self._yields = yields
+        self._burst = burst
         self.sent = 0
         self.task = asyncio.create_task(self._push())
 
@@ -36,7 +37,7 @@ class Pusher:
         while True:
             await self._agent.send(self._to, self.sent.to_bytes(8, "big") + bytes(self._size))
             self.sent += 1
-            if self._yields and self.sent % 10 == 0:
+            if self._yields and self.sent % self._burst == 0:
                 await asyncio.sleep(0)  # or the other node, in this thread, could never say that it is full
 
     async def stop(self) -> None:
@@ -65,7 +66,8 @@ async def pair_with(
 async def test_senders_wait_for_a_full_mailbox_and_nothing_is_lost_or_out_of_order(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
         a, seven, ten = await pair_with(mesh, is_local, mailbox_limit=50)
-        pusher = Pusher(seven, 10)
+        # A burst that is under way may exceed the limit, which is exact only for single local messages.
+        pusher = Pusher(seven, 10, burst=1 if is_local else 10)
         await until(lambda: is_held_back(a, 10), "its sender is held back")
         got: list[int] = []
         most, has_sunk = 0, False

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -171,6 +172,27 @@ async def test_new_messages_for_idle_blocking_agents_wait_behind_an_urgent_one(m
         robot.send("move", to=[agent_id])
         robot.send("move", to=[agent_id], after_s=2.0 + 0.01 * number)
     assert await robot.calls_before_stop(2.1) == 0
+
+
+@pytest.mark.parametrize("way", ["loop", "receive"])
+@directed
+async def test_urgent_events_overtake_in_a_subscription_that_blocks(mesh, way):
+    robot = await Robot(mesh).start(agents=())
+
+    async def read():
+        async with robot.node.network.topic("arms", bytes).subscribe() as events:
+            while True:
+                event = await (anext(events) if way == "loop" else events.receive(timeout_s=60))
+                robot.work(SimpleNamespace(payload=event.value))
+
+    robot.node.call(read)
+    await asyncio.sleep(2.0)
+    robot.send(*moves(30), kind="group")
+    robot.send("warning", kind="group", priority=CRITICAL, after_s=0.5)
+    assert await robot.calls_before_stop(1.5, kind="group") <= 2
+    await robot.until_called(32)
+    assert robot.payloads.index("warning") < 6
+    assert [payload for payload in robot.payloads if payload.startswith("move")] == moves(30)
 
 
 @directed

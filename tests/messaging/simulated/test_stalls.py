@@ -12,6 +12,7 @@ from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 PLANNER = 1
 WORKER = 2
 PICTURE = bytes(50_000)
+VIDEO = bytes(1_000_000)
 
 
 def stalls(node):
@@ -60,16 +61,16 @@ async def test_a_node_looks_for_stalls_only_while_a_mailbox_is_full(mesh, monkey
     assert not checks
 
 
-@pytest.mark.parametrize(("count", "size"), [(400, 50_000), (4000, 5000), (40, 500_000), (8, 5_000_000)])
 @directed
-async def test_a_planner_that_sends_before_it_reads_is_reported_and_the_remedy_finishes_it(mesh, count, size):
+async def test_a_planner_that_sends_too_much_before_it_reads_is_reported_and_the_remedy_finishes_it(mesh):
     desk, lamp, planner, worker = await two_agents(mesh)
     lamp.call(echo, worker)
-    sending = desk.call(send_many, planner, WORKER, count, bytes(size))
+    count = 160
+    sending = desk.call(send_many, planner, WORKER, count, VIDEO)
     await asyncio.sleep(9.5)
     assert stalls(desk) == stalls(lamp) == {}
 
-    await mesh.until(lambda: len(stalls(desk)) == len(stalls(lamp)) == 2, 5)
+    await mesh.until(lambda: len(stalls(desk)) == len(stalls(lamp)) == 2, 7)
     cause = "the mailbox of agent 1 is full, and has been unread for 10 s while a sender waits"
     remedy = "read from the agent in one task and send from another (asyncio.gather)"
     assert f"{cause}: {remedy}" in desk.incidents("handlers_stuck")
@@ -101,7 +102,7 @@ async def test_each_kind_of_send_reports_its_stall_once(mesh, to, priority):
 async def test_a_loop_that_feeds_itself_is_reported_once(mesh):
     desk = await mesh.node("desk")
     agent = await desk.agent(PLANNER)
-    desk.call(send_many, agent, PLANNER)
+    desk.call(send_many, agent, PLANNER, 80, VIDEO)
     await asyncio.sleep(14)
     assert list(stalls(desk)) == ["the mailbox of agent 1"]
 
@@ -115,7 +116,7 @@ async def test_two_handlers_that_wait_for_each_other_are_reported(mesh, is_remed
 
     async def answer_with_many(message):
         if message.payload == b"begin":
-            sending = send_many(agents[message.to_agent], PLANNER + WORKER - message.to_agent)
+            sending = send_many(agents[message.to_agent], PLANNER + WORKER - message.to_agent, 80, VIDEO)
             if is_remedied:
                 tasks.append(asyncio.create_task(sending))
             else:

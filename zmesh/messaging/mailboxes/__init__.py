@@ -18,6 +18,7 @@ makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 - ``request_control``: a requester's CANCEL, CREDIT and WATCH records, and the loss of a requester.
 - ``backlog``: the queue of waiting messages, and its limits.
 - ``full_mailboxes``: the sender's side of those limits, where messages for a full mailbox wait.
+- ``overfill``: the higher limit of an unread mailbox whose agent waits to send.
 - ``outcomes``: how a handler's exceptions and unwanted results are reported.
 - ``cycles``: the limit for handlers that send to themselves, which are exempt from backpressure.
 - ``deadlocks``: whether the handlers that wait at that limit can ever continue.

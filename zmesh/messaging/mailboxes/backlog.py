@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from zmesh.base.limits import INITIAL_CREDIT_BYTES
 from zmesh.base.model import Overflow
-from zmesh.messaging.mailboxes.batches import Batch, CreditWindow, WaitingBatches
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow, WaitingBatches
 from zmesh.messaging.mailboxes.handlers import FailureReporter
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
@@ -126,6 +126,14 @@ class Backlog:
             buffer_room = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes)
             batch.is_buffered = buffer_room > 0
         return 0 if batch.is_buffered else batch.left
+
+    def overfill(self, batch: Batch) -> int:
+        """Like ``put``, but the batch pauses no sender and holds no credit, however full the backlog is."""
+        if batch.is_durable or batch.is_droppable:
+            return self.put(batch)
+        _exempt_from_credit(batch)
+        self.put(batch, is_relaxed=True)
+        return 0
 
     def put_back(self, batch: Batch) -> None:
         """Queue the unstarted messages of a batch at the front, because no further handler may start now.
@@ -298,6 +306,14 @@ class Backlog:
 
     # -- a full mailbox ------------------------------------------------------------------------------------------------
 
+    def release_senders(self) -> None:
+        """Let all senders continue, and return the credit of the waiting messages, because ``overfill`` begins."""
+        for batch in self.batches:
+            if not (batch.is_durable or batch.is_droppable):
+                self.return_credit(batch, batch.left)
+                _exempt_from_credit(batch)
+        self._apply_allowances(self._pressure.free())
+
     def _apply_allowances(self, updates: list[SenderAllowance[Outbox]]) -> None:
         """Send each sender its new allowance. An allowance of 0 pauses it, and buffers its waiting messages."""
         for update in updates:
@@ -313,7 +329,8 @@ class Backlog:
         """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
         for batch in self.batches:
             is_from_sender = batch.origin is not None and batch.origin.outbox is outbox
-            if is_from_sender and not batch.is_durable and not batch.is_buffered:
+            holds_credit = not batch.is_buffered and batch.credit_window is not UNMETERED
+            if is_from_sender and holds_credit and not batch.is_durable:
                 self._buffered_bytes.buffer_batch(batch)
 
     def buffer_link_credit(self) -> None:
@@ -351,6 +368,12 @@ class Backlog:
         """The batch to drop from: the oldest or the newest of the lowest priority."""
         newest = self._overflow is not DROP_OLDEST
         return next(batch for batch in self.batches.lowest_first(newest=newest) if not batch.is_durable)
+
+
+def _exempt_from_credit(batch: Batch) -> None:
+    batch.credit_window = UNMETERED
+    batch.is_buffered = False
+    batch.uses_link_credit = False
 
 
 class MailboxLimits:

@@ -60,6 +60,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     agent_id: int = 0  # The batch waits in this agent's backlog.
     is_job_work: bool = False  # A job is waiting for these requests.
     position: int = 0  # The mailbox had received this many messages before the batch.
+    is_droppable: bool = False  # ``credit_window`` is a buffer that drops messages, so no sender waits for it.
 
     def cancel(self, numbers: dict[int, None]) -> int:
         """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""

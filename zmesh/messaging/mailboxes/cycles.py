@@ -15,15 +15,11 @@ from msgspec import Struct, field
 
 from zmesh.errors import MailboxFull
 from zmesh.messaging.mailboxes.deadlocks import Receivers, WaitGraph
+from zmesh.messaging.mailboxes.overfill import overfill_limit_bytes
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.runtime import NodeRuntime
 
-# The messages that wait in one cycle are limited to the larger of these: a size, and a number of flow control windows.
-MAX_CYCLE_BYTES: Final = 64 * 1024 * 1024
-MIN_CYCLE_WINDOWS: Final = 4
-# A waiting message needs about this much memory in addition to its payload.
-MESSAGE_OVERHEAD_BYTES: Final = 256
 # No event marks every way in which a backlog can shrink, so the first waiting sender checks at this interval.
 POLL_S: Final = 0.02
 # A handler under ordinary backpressure checks at this interval whether it has become part of a cycle.
@@ -77,7 +73,7 @@ class CycleLimiter:
         self._clock = runtime.clock
         self._node_id = runtime.node_id
         self.graph = WaitGraph(runtime.node_id, mailboxes)
-        self.limit_bytes = max(MAX_CYCLE_BYTES, MIN_CYCLE_WINDOWS * runtime.window_bytes)
+        self.limit_bytes = overfill_limit_bytes(runtime.window_bytes)
         # The key is (the sending handler's agent, a description of the destination).
         self._full: dict[tuple[int, str], _FullCycle] = {}
 

@@ -14,6 +14,7 @@ from zmesh.base.process.timers import TimerGroup
 from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
 from zmesh.messaging.mailboxes.handlers import AgentFailures, FailureReporter, Handler, ResponseSender, handler_name
+from zmesh.messaging.mailboxes.overfill import Overfill
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.runner import HandlerRunner
 from zmesh.messaging.mailboxes.running import RunningHandlers
@@ -81,6 +82,7 @@ class Mailbox:
         self._reporter = reporter
         self.backlog: Backlog = Backlog(agent_id, limits, reporter, handlers.waiting)
         self._batches = self.backlog.batches
+        self.overfill = Overfill(self.backlog, runtime.window_bytes)
         self.turns = Turns(handlers.turn_scheduler, self._batches, self._take_turn)
         self.runner = HandlerRunner(
             agent_id, handler, concurrency, limits, runtime, handlers, self.backlog, self.turns, answers, reporter
@@ -186,7 +188,10 @@ class Mailbox:
                 self.end_prefetch()
             # A reader that is waiting takes a single message in the next tick.
             is_busy = batch.left > 1 or self._batches.length or not self.reader.waiters
-            holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
+            if self.overfill.is_open and self.overfill.admits(batch.position - self.backlog.load):
+                holding_credit = self.backlog.overfill(batch)
+            else:
+                holding_credit = self.backlog.put(batch, self._is_limit_relaxed() if is_held else False)
             if is_held:
                 self.turns.prioritize(batch.priority)
             else:
@@ -245,6 +250,8 @@ class Mailbox:
         no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
+        if not self.drops:
+            self.overfill.update(now, self.delivered - self.backlog.load)
         # A subscriber is swept only while it has a backlog or ``is_subscriber_busy``, so it always has work.
         is_progress_expected = not self.is_paused if self.subscriber else (self.calls.suspended and self.backlog)
         if self.calls.stalled_since is None or not is_progress_expected:

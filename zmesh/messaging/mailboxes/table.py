@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -35,7 +35,9 @@ RECHECK_POLICY_S: Final = 0.25
 # ``wait_for_turns`` polls at this interval. An event would slow down every handler.
 TURNS_POLL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.1
+# Sweeps become rarer in a large node, so that they take a bounded share of its time. A busy mailbox costs the most.
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
+SWEEP_INTERVAL_PER_BUSY_MAILBOX_S: Final = 2e-3
 
 _SenderId = tuple[str, int]  # A node id and an agent id identify a sender.
 
@@ -91,6 +93,10 @@ class Mailboxes(dict[int, Mailbox]):
             mailbox.pause()
         await self.handlers.close(sparing)
 
+    def sending(self, agent_id: int) -> AbstractContextManager[None]:
+        """Return the context in which an agent's send must wait for room, so that its own mailbox can overfill."""
+        return self[agent_id].overfill if agent_id in self else nullcontext()
+
     def of_current_handler(self) -> Mailbox | None:
         """Return the mailbox whose handler is the caller, or has started the caller's task or thread."""
         owner = OWNER.get()
@@ -127,8 +133,6 @@ class Mailboxes(dict[int, Mailbox]):
         """Drop expired messages, and report the agents that are stuck. Returns the time of the next sweep."""
         if now < self._sweep_at:
             return self._sweep_at
-        # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
-        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * SWEEP_DELAY_PER_MAILBOX_S
         incidents = self._runtime.incidents
         stuck_before = self._stuck_agents
         self._stuck_agents = {}
@@ -137,6 +141,8 @@ class Mailboxes(dict[int, Mailbox]):
             for mailbox in self.values()
             if mailbox.backlog or (mailbox.subscriber and mailbox.is_subscriber_busy)
         ]
+        interval_s = max(SWEEP_INTERVAL_S, len(busy_mailboxes) * SWEEP_INTERVAL_PER_BUSY_MAILBOX_S)
+        self._sweep_at = now + interval_s + len(self) * SWEEP_DELAY_PER_MAILBOX_S
         for mailbox in busy_mailboxes:
             agent_id = mailbox.agent_id
             waited_s = mailbox.sweep(now)

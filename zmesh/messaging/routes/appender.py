@@ -118,14 +118,17 @@ class MessageAppender:
             if own_mailbox is not None and await self._should_overfill(own_mailbox, route):
                 return await self._cyclic_sender.send_locally(own_mailbox, route, payload, label)
 
-        if route.to_agent in outbox.full_mailboxes:
-            await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            self._continue_after_wait(route, expires_at)
-        if len(payload) > INLINE_BYTES:
-            return await outbox.send_large(route, payload, label)
-        if outbox.budget <= 0:
-            await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
-            self._continue_after_wait(route, expires_at)
+        is_large = len(payload) > INLINE_BYTES
+        if is_large or outbox.budget <= 0 or route.to_agent in outbox.full_mailboxes:
+            with self._mailboxes.sending(route.from_agent):
+                if route.to_agent in outbox.full_mailboxes:
+                    await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
+                    self._continue_after_wait(route, expires_at)
+                if is_large:
+                    return await outbox.send_large(route, payload, label)
+                if outbox.budget <= 0:
+                    await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
+                    self._continue_after_wait(route, expires_at)
         if label is not None:
             return outbox.append_labelled(route, payload, label)
         return outbox.append(route, payload)

@@ -12,8 +12,9 @@ from functools import partial
 
 from zmesh.base.model import Capability
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, cycle_error, wait_unless
+from zmesh.messaging.mailboxes.cycles import CycleLimiter, cycle_error, wait_unless
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.overfill import MESSAGE_OVERHEAD_BYTES
 from zmesh.messaging.outbox import Label, Route
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Destination, Router
@@ -73,7 +74,7 @@ class CyclicSender:
         """Estimate the memory of an agent's unfinished messages, including those that are not delivered yet."""
         size = mailbox.backlog.queued_bytes + mailbox.calls.running_bytes + self._local_outbox.pending_bytes
         message_count = mailbox.backlog.load + self._local_outbox.unacknowledged
-        return size + message_count * MESSAGE_OVERHEAD_BYTES
+        return size + message_count * MESSAGE_OVERHEAD_BYTES - mailbox.overfill.size_bytes
 
     async def send_to_sibling(
         self, sender: Mailbox, to: Capability, route: Route, payload: bytes, label: Label | None

@@ -13,6 +13,8 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import Loads
 
 LOADS_INTERVAL_S: Final = 0.1  # Heartbeats are never more frequent than this.
+# Each report visits every agent, so a node with thousands reports less often. Its cost per second is then bounded.
+INTERVAL_PER_AGENT_S: Final = 5e-4
 
 
 class LoadChannel(Protocol):
@@ -37,10 +39,14 @@ class LoadReports:
         self._control = control
         self._choosable = choosable
         self._reported: Loads = ()
+        self._report_at = 0.0
         runtime.timers.add(self._report, LOADS_INTERVAL_S)
 
     def _report(self, now: float) -> float:
-        loads = ((agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable())
+        if now < self._report_at:
+            return self._report_at
+        loads = [(agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable()]
+        self._report_at = now + len(loads) * INTERVAL_PER_AGENT_S
         busiest = nlargest(MAX_LOADS, loads, key=_busiest_then_lowest_id)
         current = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
         if current != self._reported:

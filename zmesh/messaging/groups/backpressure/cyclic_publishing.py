@@ -19,8 +19,9 @@ from zmesh.messaging.groups.backpressure.slow_consumers import Consumer
 from zmesh.messaging.groups.local_members import HIGH, LocalMembers
 from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless
+from zmesh.messaging.mailboxes.cycles import CycleLimiter, wait_unless
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.overfill import MESSAGE_OVERHEAD_BYTES
 from zmesh.messaging.protocol.topic_codec import AgentLocation
 
 # A waiting handler returns credit this often. Two nodes that wait for each other advance by one window each time.
@@ -46,11 +47,11 @@ class CyclicPublishers:
         self._members = members
         self._limiter = limiter
 
-    async def wait_for_room(self, topic: PublishedTopic, size: int, priority: int) -> None:
+    async def wait_for_room(self, from_agent: int, topic: PublishedTopic, size: int, priority: int) -> None:
         """Wait until the caller, which need not be a handler, may publish ``size`` bytes. Raises ``MailboxFull``."""
         sender = self._mailboxes.of_current_handler()
         if sender is None:
-            await topic.wait_for_room(size, priority)
+            await self._wait_for_credit(from_agent, topic, size, priority)
             return
 
         # An urgent message first uses the topic's reserve of credit, like that of any other publisher.
@@ -63,7 +64,7 @@ class CyclicPublishers:
         # Without a cycle, wait normally, but keep checking for one. It may appear during the wait, because the message
         # that is being handled counts as backlog only once its handler has suspended.
         while consumer is None:
-            has_credit = await wait_unless(_wait_for_credit(topic, size, priority), is_in_cycle)
+            has_credit = await wait_unless(self._wait_for_credit(from_agent, topic, size, priority), is_in_cycle)
             if has_credit:
                 return
             consumer = self._consumer_in_cycle(sender, topic)
@@ -75,6 +76,12 @@ class CyclicPublishers:
             topic.flush()
         if topic.budget <= 0:
             await self._wait_in_cycle(sender, consumer, topic)
+
+    async def _wait_for_credit(self, from_agent: int, topic: PublishedTopic, size: int, priority: int) -> bool:
+        """Wait like any publisher. The result True tells a completed wait from one that ``wait_unless`` abandons."""
+        with self._mailboxes.sending(from_agent):
+            await topic.wait_for_room(size, priority)
+        return True
 
     def _consumer_in_cycle(self, sender: Mailbox, topic: PublishedTopic) -> Consumer | None:
         """Return the ``Consumer`` of the publishing agent if its own unhandled messages can block the topic."""
@@ -158,10 +165,5 @@ class CyclicPublishers:
 def _own_backlog_bytes(sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
     """Estimate the memory of the publishing agent's backlog, including the messages that it is about to get."""
     count = sender.backlog.load + topic.undelivered_count
-    return consumer.held_bytes + topic.undelivered_bytes + count * MESSAGE_OVERHEAD_BYTES
-
-
-async def _wait_for_credit(topic: PublishedTopic, size: int, priority: int) -> bool:
-    """Wait like any publisher. The result True tells a completed wait from one that ``wait_unless`` has abandoned."""
-    await topic.wait_for_room(size, priority)
-    return True
+    overhead_bytes = max(0, count * MESSAGE_OVERHEAD_BYTES - sender.overfill.size_bytes)
+    return consumer.held_bytes + topic.undelivered_bytes + overhead_bytes

@@ -61,6 +61,7 @@ class DroppingBuffer:
             return False
         self.report_gap(origin)
         batch.credit_window = self
+        batch.is_droppable = True
         batch.credit_bytes += BATCH_OVERHEAD_BYTES // batch.left
         return True
 

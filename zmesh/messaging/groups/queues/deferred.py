@@ -24,8 +24,9 @@ from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
 from zmesh.messaging.groups.queues.outages import Outages
 from zmesh.messaging.groups.queues.sender import NOT_SENT_AT_EXIT, STALL_CHECK_S, QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, CycleSender
+from zmesh.messaging.mailboxes.cycles import CycleLimiter, CycleSender
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.mailboxes.overfill import MESSAGE_OVERHEAD_BYTES
 from zmesh.messaging.protocol.kept_frames import FRAME_OVERHEAD_BYTES, KEPT_WINDOWS
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import AgentLocation

@@ -52,6 +52,7 @@ class Queues:
     ) -> None:
         self._runtime = plane.runtime
         self._requests = plane.requests
+        self._mailboxes = plane.mailboxes
         self._registry = registry
         self._outages = Outages(plane, registry, rpc, resume_window_s)
         # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
@@ -135,7 +136,8 @@ class Queues:
         if self.deferred.are_ahead_of(message):
             # The message must not overtake the deferred ones.
             waiting = self.deferred.wait_behind(message)
-            must_join = await (waiting if guard is None else guard(waiting))
+            with self._mailboxes.sending(message.from_agent):
+                must_join = await (waiting if guard is None else guard(waiting))
         else:
             must_join = bool(self._outages.absent) and self._outages.is_unreachable(message.queue)
         if must_join:
@@ -147,7 +149,8 @@ class Queues:
         if self.sender.slots.admits(message) or guard is not None:
             self.sender.slots.take()
         else:
-            await self.sender.slots.wait_and_take()
+            with self._mailboxes.sending(message.from_agent):
+                await self.sender.slots.wait_and_take()
         try:
             is_sent = await self.sender.send(message, guard)
         except CycleFound:
