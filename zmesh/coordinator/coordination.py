@@ -461,11 +461,15 @@ class Coordination(Locks):
         ``resume`` is the opposite. Here and in ``KeyedAgents``, to "rest" means to drain.
         """
         self._is_draining = True
-        for work in self._drainables:
-            work.drain()
+        self.drain_jobs()
         pausing = [singleton.pause() for singleton in self._singletons.values()]
         draining = [keyed.rest() for keyed in self._keyed.values()]
         await asyncio.gather(*pausing, *draining)
+
+    def drain_jobs(self) -> None:
+        """Internal. Claim no more jobs, and begin to hand over those that run."""
+        for work in self._drainables:
+            work.drain()
 
     @property
     def unfinished(self) -> int:

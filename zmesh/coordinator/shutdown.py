@@ -40,13 +40,12 @@ HURRIED_KEYS_S: Final = 0.25
 class GracePeriod:
     """Waits for the running work of a node that is about to leave.
 
-    1. Tell the peers to choose other agents, and begin to hand over singletons, jobs and keyed agents.
-    2. Wait for the handlers (see ``HandlerStop``). They may call keyed agents, so the node keeps the keys that no other
-       node takes over. An agent whose handlers have ended yields its id to a replacement.
-    3. Give up those keys too.
+    The node tells its peers to choose other agents, claims no more jobs, and waits for its handlers (see
+    ``HandlerStop``). An agent whose handlers have ended yields its id to a replacement.
 
-    A stop that *drains* also enters maintenance, and waits for jobs, singletons and keyed agents, because the
-    application's shutdown code runs next. Keys are owned in groups, called *slots*.
+    A stop that *drains* also enters maintenance, and waits for jobs and singletons, because the application's shutdown
+    code runs next. That work may call keyed agents, so the keys that no other node takes over are given up last. Keys
+    are owned in groups, called *slots*.
     """
 
     def __init__(
@@ -106,12 +105,12 @@ class GracePeriod:
         stop = self._stop = HandlerStop(
             self._runtime, self._mailboxes, limits, self._grace_s, have_arrived=have_arrived
         )
-        if coordination is None:
-            overdue = await self._wait_for_work(stop, lambda: 0)
-        elif limits.drains:
+        if coordination is not None and limits.drains:
             overdue = await self._drain(stop, coordination)
         else:
-            overdue = await self._wait_beside_handover(stop, coordination)
+            if coordination is not None:
+                coordination.drain_jobs()
+            overdue = await self._wait_for_work(stop, lambda: 0)
         if overdue and limits is not INTERRUPTED_STOP and not self._is_hurried:
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
@@ -153,16 +152,6 @@ class GracePeriod:
                 if agent.is_lasting and not (stop.is_waiting_for(agent_id) or self._mailboxes[agent_id].backlog):
                     self._agent_manager.yield_id(agent)
         return len(stop.awaited_calls()) + count_other_work()
-
-    async def _wait_beside_handover(self, stop: HandlerStop, coordination: Coordination) -> int:
-        from zmesh.coordinator.coordination import keep_last_keys
-
-        keep_last_keys(coordination, is_on=True)
-        self._runtime.tasks.spawn(coordination.rest())
-        try:
-            return await self._wait_for_work(stop, lambda: 0)
-        finally:
-            keep_last_keys(coordination, is_on=False)
 
     async def _drain(self, stop: HandlerStop, coordination: Coordination) -> int:
         from zmesh.coordinator.coordination import keep_last_keys, owned_slots

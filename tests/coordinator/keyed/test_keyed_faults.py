@@ -158,7 +158,7 @@ async def test_the_last_host_leaves_and_its_agents_save_their_state_whatever_the
     hub, first, theirs = await hosts(mesh, rooms)
     ours = await hub.call(hub.coordinator.keyed, "room")
     await ask(first, theirs, key="other")
-    busy = hub.call(ours.request, NEIGHBOUR, b"deaf")
+    busy = hub.call(ours.request, NEIGHBOUR, b"deaf", timeout_s=60)
     await mesh.until(lambda: "deaf" in rooms.handled, 1.0)
     await first.leave()
     with pytest.raises(zmesh.PeerLost):

@@ -46,7 +46,7 @@ async def other(network: zmesh.AgentNetwork) -> None:
 @in_loop
 async def test_what_a_leaving_node_was_handling_goes_to_another(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(grace_period_s=0.2)
         got = await at_work(b)
         asker = await a.register_agent(ASKER)
         await members_known(a, 1)
@@ -72,7 +72,7 @@ async def test_a_message_in_flight_is_lost_with_its_agent_and_not_by_its_handler
     home: Path, loop: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(grace_period_s=0.2)
         got = await at_work(b)
         sender = await a.register_agent(ASKER)
         await a.registry.wait_for_agent(LEAVER, PATIENCE_S)

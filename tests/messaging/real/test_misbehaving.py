@@ -148,7 +148,7 @@ async def test_what_is_larger_than_its_receiver_takes_is_reported_and_nothing_ha
 @in_loop
 async def test_a_handler_may_end_its_own_node(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(grace_period_s=0.2)
         has_left = asyncio.Event()
 
         async def quits(message: zmesh.AgentMessage) -> None:

@@ -151,7 +151,9 @@ async def test_a_handler_that_runs_on_when_its_agent_is_closed_has_not_handled_i
         await a.registry.wait_for_agent(10, PATIENCE_S)
         receipt = await seven.send(10, b"x")
         await until(lambda: gate.begun, "its handler has begun")
-        await ten.close()
+        # A close that is given up removes the agent at once.
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(ten.close(), 0.05)
         with pytest.raises(zmesh.RequestTimeout, match="not handled"):
             await receipt.handled(0.1)
         said = await b.why(receipt.message_id)

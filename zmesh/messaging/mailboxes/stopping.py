@@ -256,8 +256,9 @@ def _may_be_needed(mailbox: Mailbox, batch: Batch) -> bool:
     A request may be a call back from a node whose answer a handler awaits. Durable messages are left to their inbox,
     and those of keyed agents to the handover of their keys.
     """
-    may_be_call_back = batch.reply_to is not None and bool(batch.reply_to.requests)
-    return batch.is_durable or may_be_call_back or mailbox.calls.is_multiplexed
+    if batch.is_durable or mailbox.calls.is_multiplexed:
+        return True
+    return batch.reply_to is not None and bool(batch.reply_to.requests)
 
 
 def _mark_late(agent: _StoppingAgent, batch: Batch) -> None:
