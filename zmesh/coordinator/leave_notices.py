@@ -39,7 +39,6 @@ class LeaveNotices:
         """``announce`` states in this node's record that the node is leaving."""
         self._runtime = plane.runtime
         self._links = plane.links
-        self._registry = registry
         self._table = registry.table
         self._agent_manager = agent_manager
         self._announce = announce
@@ -57,8 +56,8 @@ class LeaveNotices:
         Does nothing if no sender could choose one of this node's agents, or wait for its next process, and
         nothing on a second call.
         """
-        agents = self._registry.agents_of(self._runtime.node_id).values()
-        if self._is_sending or not any(agent.has_fixed_id or agent.capabilities or agent.queues for agent in agents):
+        agents = self._agent_manager.agents.by_id.values()
+        if self._is_sending or not any(agent.is_lasting or agent.capabilities or agent.queues for agent in agents):
             return
         self._is_sending = True
         self._mark_leaving(self._runtime.node_id, self._runtime.incarnation)

@@ -440,7 +440,6 @@ class _AgentAnnouncer:
             agent.weight,
             queues,
             since_ms,
-            has_fixed_id=agent.is_lasting,
             concurrency=concurrency,
         )
         self.records[agent_id] = record
