@@ -228,3 +228,15 @@ async def test_a_blocking_subscriber_that_does_not_read_is_reported_on_both_node
     await asyncio.sleep(16)
     assert len(stalls(desk)) == len(stalls(lamp)) == problems
     assert "because the mailbox of the loop over 'tasks' in " in stalls(desk)["topic 'tasks' on node lamp"]
+
+
+@pytest.mark.parametrize("size", [400_000, 2_000_000])
+@directed
+async def test_small_messages_fit_into_a_mailbox_that_large_ones_have_filled_before(mesh, size):
+    desk, lamp, planner, worker = await two_agents(mesh)
+    await desk.call(send_many, planner, WORKER, 3, bytes(size))
+    await asyncio.sleep(1)
+    await lamp.call(read_many, worker, 3)
+    await asyncio.sleep(1)
+    async with asyncio.timeout(1):
+        await desk.call(send_many, planner, WORKER, 100, b"small")

@@ -350,6 +350,9 @@ class MailboxBackpressure(Generic[S]):
             held.allowance = max(0, held.allowance - count)
 
         if not self.is_full and not is_crowded:
+            # An allowance that was meant for large messages may be used up by small ones, and no departure need follow.
+            if held is not None and not held.allowance and size and not self._is_half_full:
+                return self.allot_room()
             return []
         level = CRITICAL if self._is_full_of_urgent else NORMAL
         if held is None:
@@ -366,8 +369,7 @@ class MailboxBackpressure(Generic[S]):
         if priority > NORMAL:
             self._urgent_count -= count
             self._urgent_bytes -= size
-            is_half_full = self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2
-            if is_half_full and not self._urgent_count:
+            if not self._urgent_count and self._is_half_full:
                 return self._let_urgent_pass()
         if self.queued > self._allot_threshold:
             return []
@@ -426,6 +428,10 @@ class MailboxBackpressure(Generic[S]):
     def forget(self, source: S) -> None:
         self.held.pop(source, None)
         self._allot_threshold = self._limit // 2
+
+    @property
+    def _is_half_full(self) -> bool:
+        return self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2
 
     @property
     def _is_full_of_urgent(self) -> bool:
