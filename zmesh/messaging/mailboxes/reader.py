@@ -101,24 +101,28 @@ class BacklogReader:
                 return message
             if self._is_closed:
                 return None
-            if self._has_handler:
-                logger.warning(
-                    "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
-                    self._agent_id,
-                )
-            wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.waiters.append(wakeup)
-            try:
-                await wakeup
-            except asyncio.CancelledError:
-                self._is_polled |= turns.is_held
-                was_woken = not wakeup.cancelled()
-                if was_woken:
-                    self.wake()  # Another reader must take the message that this one was woken for.
-                raise
-            turns.check_at = self._clock() + CHECK_INTERVAL_S
-            if turns.calls_to_watch:
-                turns.count_calls(1)
+            await self._wait()
+
+    async def _wait(self) -> None:
+        """Wait for a message, for the mailbox's turn, or for its closing."""
+        if self._has_handler:
+            logger.warning(
+                "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
+                self._agent_id,
+            )
+        wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiters.append(wakeup)
+        try:
+            await wakeup
+        except asyncio.CancelledError:
+            self._is_polled |= self._turns.is_held
+            was_woken = not wakeup.cancelled()
+            if was_woken:
+                self.wake()  # Another reader must take the message that this one was woken for.
+            raise
+        self._turns.check_at = self._clock() + CHECK_INTERVAL_S
+        if self._turns.calls_to_watch:
+            self._turns.count_calls(1)
 
     def _check_turn(self) -> None:
         if self.is_in_turn:
