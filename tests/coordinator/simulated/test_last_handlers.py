@@ -84,6 +84,23 @@ async def test_a_sender_waits_for_the_replacement_of_a_closing_agent(mesh):
     assert handler.begun == [0, *traffic.accepted]
 
 
+@directed
+async def test_a_queue_group_prefers_a_silent_member_to_one_that_is_leaving(mesh):
+    desk, controller, robot = await busy_robot(mesh, Handler(10))
+    other = await mesh.node("other", voter=False)
+    handler = Handler()
+    for node in (robot, other):
+        await node.call((await node.agent(handler=handler)).join_group, "tasks", queue="workers")
+    leaving = robot.leave()
+    await asyncio.sleep(0.5)
+    with mesh.partition("other"):
+        traffic = Traffic(desk, partial(controller.publish, "tasks"))
+        await asyncio.sleep(3)
+    await traffic.end()
+    await leaving
+    assert sorted(set(handler.got)) == traffic.accepted
+
+
 @pytest.mark.parametrize("way", ["close", "close in a task", "leave"])
 @directed
 async def test_handlers_that_stop_their_own_agent_wait_only_for_the_others(mesh, way):

@@ -74,7 +74,7 @@ async def test_a_message_is_known_as_soon_as_it_is_sent(home: Path) -> None:
 async def test_what_was_lost_with_a_node_is_told_by_its_sender(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        seven, _ = await agents(a, b)
+        seven, _ = await agents(a, b, b_handler=lambda _message: None)
         before = await seven.send(9, b"before")
         await before.delivered(PATIENCE_S)
         lost = await seven.send(9, b"lost")

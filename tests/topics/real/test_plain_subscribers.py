@@ -64,8 +64,9 @@ async def test_no_event_begins_after_the_subscriber_has_closed(tmp_path):
         await publish_burst(network, range(400))
         gates[0].set()
         await until(lambda: 100 in seen, "the function blocks in the middle of the burst")
-        await agent.close()
-        assert network.statistics().lost_agent_closed == 299
+        closing = asyncio.create_task(agent.close())
+        await until(lambda: network.statistics().lost_agent_closed == 299, "the backlog is dropped")
         gates[100].set()
+        await closing
     await until(lambda: not any(each.is_alive() for each in threads), "the threads have ended")
     assert seen == list(range(101))
