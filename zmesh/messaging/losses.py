@@ -156,7 +156,9 @@ class Losses:
         """Return consecutive direct one-way messages to their sender. They are lost unless it moves them."""
         first = messages[0]
         end = first._number + len(messages)
-        returned = ReturnedWork(first.to_agent or 0, first._number, end, first.from_agent, reason)
+        returned = ReturnedWork(
+            first.to_agent or 0, first._number, end, first.from_agent, reason, outbox.origin.id_prefix
+        )
         # A sender that awaits the outcome gets an exception.
         warns = not self.watched.are_awaited(messages)
         self.send_returned(outbox, returned, _chosen_ids(messages), warns=warns)
@@ -167,7 +169,7 @@ class Losses:
         record_loss = partial(
             self.record,
             cause,
-            outbox.origin.id_prefix,
+            returned.prefix,
             returned.first,
             returned.end - returned.first,
             detail=detail,
@@ -395,7 +397,9 @@ class Undeliverable:
     def drop_for_unknown_agent(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         """Drop a record group whose first record is numbered ``first``, because its agent is not here."""
         end = first + len(record_group.payloads)
-        returned = ReturnedWork(record_group.to_agent, first, end, record_group.from_agent, ReturnReason.UNKNOWN_AGENT)
+        reason = ReturnReason.UNKNOWN_AGENT
+        prefix = outbox.origin.id_prefix
+        returned = ReturnedWork(record_group.to_agent, first, end, record_group.from_agent, reason, prefix)
         if record_group.kind is Kind.MESSAGE and outbox.closed is None:
             self._losses.send_returned(outbox, returned, record_group.ids or ())
         else:

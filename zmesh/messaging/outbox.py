@@ -678,10 +678,8 @@ class Outbox(SendQueue):
     def keep(
         self, route: Route, payloads: list[bytes], ids: list[str] | None = None, timestamps: list[int] | None = None
     ) -> None:
-        """Keep the latest records, which are messages to a capability. Only the chosen node can read sealed ones."""
+        """Keep the latest records, which are messages to a capability. Sealed ones have none in their route."""
         end = self._route_opened_at = self.next_record
-        if route.message_type >= SEALED:
-            return
         kept = self.kept
         kept.add(route.to_agent, KeptRun(route, end - len(payloads), end, payloads, ids, timestamps, self._loop_time()))
         if kept.unasked_bytes > ASK_AFTER_BYTES and not kept.is_asking:

@@ -221,7 +221,7 @@ async def test_every_report_of_a_lost_peer_is_an_exception_of_its_own(home: Path
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)
         receipt = await seven.send(9, b"")
-        link_of(a, "b").close(zmesh.PeerLost("as if it were gone"))
+        give_up_peer(a, "b")
         lengths = []
         for _ in range(3):
             with pytest.raises(zmesh.PeerLost) as told:

@@ -15,6 +15,15 @@ from zmesh.testing.blocking_loops import BlockingProcess
 
 PLANNER = 1
 WORK = Capability("work")
+POLICY = """
+[trusted]
+nodes = ["hub", "desk"]
+may.do = "everything"
+
+[workers]
+nodes = ["worker0", "worker2"]
+may.offer = ["work"]
+"""
 STYLES = ["handler", "loop", "blocking"]
 
 
@@ -62,7 +71,7 @@ class Scene:
     async def start(self, mesh, **settings):
         self.mesh = mesh
         self.workers = []
-        await mesh.node("hub")
+        self.hub = await mesh.node("hub")
         self.desk = await self.node("desk", **settings)
         self.planner = await self.desk.agent(PLANNER)
         return self
@@ -246,6 +255,21 @@ async def test_a_sender_counts_and_logs_what_a_stop_drops(mesh, caplog, how, to)
 
 
 @directed
+async def test_moved_work_goes_only_where_the_policy_allows(mesh):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=1)
+    await scene.hub.call(scene.hub.network.apply_policy, POLICY)
+    await asyncio.sleep(1)
+    await scene.send(range(10))
+    forbidden = await scene.worker()
+    allowed = await scene.worker()
+    await stopped.stop("drain")
+    await asyncio.sleep(2)
+    assert (forbidden.got, stopped.got + allowed.got) == ([], list(range(10)))
+    assert allowed.got
+
+
+@directed
 async def test_a_cancelled_task_is_reported_and_not_repeated(mesh):
     scene = await Scene().start(mesh)
     stopped = await scene.worker(task_s=30)
@@ -310,9 +334,16 @@ async def test_a_receiver_can_return_only_what_it_was_sent_and_only_once(mesh):
     await scene.send([2], to=10)
     other = await scene.worker(task_s=0)
     link = node_of(greedy.node.network).plane.links.get("desk")
-    for agent_id in (11, 10, 10):
-        await greedy.node.call(link.send_control, ReturnedWork(agent_id, 0, 2**60, 99, ReturnReason.CLOSED))
-    await asyncio.sleep(1)
+
+    async def give_back(agent_id, prefix):
+        await greedy.node.call(link.send_control, ReturnedWork(agent_id, 0, 2**60, 99, ReturnReason.CLOSED, prefix))
+        await asyncio.sleep(1)
+
+    await give_back(10, "an earlier session")
+    await give_back(11, link.origin.id_prefix)
+    assert other.got == []
+    await give_back(10, link.origin.id_prefix)
+    await give_back(10, link.origin.id_prefix)
     assert [(message.from_agent, int(message.payload)) for message in other.messages] == [(PLANNER, 0), (PLANNER, 1)]
 
 

@@ -667,6 +667,8 @@ class ReturnedWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4
     end: WireNumber
     from_agent: WireAgentId
     reason: ReturnReason
+    # The prefix of the messages' generated ids names their session, which the sender may have given up since.
+    prefix: _MessageId
 
 
 class ReturnVerdict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=48):

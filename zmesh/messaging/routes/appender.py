@@ -12,7 +12,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import CONFIRM_S, Link
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Label, Route
-from zmesh.messaging.protocol.frames import SEALED, Kind
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.readiness import WAITS_FOR_READY
@@ -146,8 +146,7 @@ class MessageAppender:
         """Update the TTL. If the receiver has begun to stop, raise an error that makes the caller look for another."""
         node_id = route.outbox.origin.node_id
         to = route.capability
-        is_replaceable = to is not None and route.message_type < SEALED and self._router.has_lasting_agent(to)
-        if is_replaceable and self._router.is_stopping(route.to_agent, node_id):
+        if to is not None and self._router.is_stopping(route.to_agent, node_id) and self._router.has_lasting_agent(to):
             raise PeerLost(f"agent {route.to_agent} on node {node_id} is stopping")
         if WAITS_FOR_READY.get() and self._registry.table.is_leaving_peer(node_id):
             raise UnknownAgent(f"agent {route.to_agent} is on node {node_id}, which is leaving the mesh")

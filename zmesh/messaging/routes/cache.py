@@ -26,7 +26,7 @@ from zmesh.security.crypto.session_keys import SessionKey
 
 MAX_CAPABILITY_ROUTES: Final = 1024  # One agent caches routes for this many pairs of capability and key.
 # A streak has at most this many messages.
-MAX_STREAK: Final = 64
+MAX_STREAK: Final = 128
 # A streak has at most one message plus 1/EVENNESS of the messages that each agent has received since the last pause.
 # For example, after 40 messages per agent, the next streak may have 11. This keeps the distribution even.
 EVENNESS: Final = 4

@@ -189,6 +189,8 @@ class Reassigner:
 
     def _receive_returned(self, outbox: Outbox, returned: ReturnedWork) -> None:
         """Move the messages that a receiver has given up, or record their loss. Then tell the receiver which it is."""
+        if returned.prefix != outbox.receipt_prefix:
+            return  # The receiver records the loss when it sees the new session.
         numbers = range(returned.first, min(returned.end, outbox.next_record))
         runs = self._take_movable(outbox, returned, numbers)
         for run in runs:
