@@ -193,7 +193,7 @@ async def test_the_last_two_workers_finish_their_work_when_they_drain(mesh, gap_
     assert scene.done == list(range(60))
 
 
-@pytest.mark.parametrize("how", [*ENDINGS, "close"])
+@pytest.mark.parametrize("how", [*ENDINGS, "close", "drain"])
 @directed
 async def test_work_from_the_same_node_moves_too(mesh, caplog, how):
     scene = await Scene().start(mesh)

@@ -103,6 +103,12 @@ class Reassigner:
             if outbox.has_kept_work and outbox.closed is None and not outbox.is_abandoned:
                 self._recall(outbox)
 
+    def own_maintenance_began(self) -> None:
+        """Recall the work that this node has sent to its own agents. Only peers see this as a change of the mesh."""
+        self._local.end_record_group()
+        if any(self._may_move(run.route) for runs in self._local.kept.by_agent.values() for run in runs):
+            self._forget_routes()
+
     def _recall(self, outbox: Outbox) -> None:
         outbox.end_record_group()
         recalls = []

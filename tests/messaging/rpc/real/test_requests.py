@@ -629,7 +629,8 @@ async def test_what_waits_for_an_agent_that_closes_is_counted(home: Path) -> Non
         await receipts[-1].delivered(PATIENCE_S)
         await read(nine, 3)
         await nine.close()
-        assert b.statistics().lost_agent_closed == 7
+        await until(lambda: b.statistics().lost_agent_closed == 7, "the receiver has counted them")
+        assert a.statistics().lost_agent_closed == 7
 
 
 @in_loop
