@@ -248,10 +248,13 @@ class AgentManager:
         self.agents.by_id[mailbox.agent_id].metadata[CLOSING_KEY] = ""
         self.durable.serve(mailbox.agent_id, is_present=False)
         stop.accept_arrivals_while_busy()
+        await self._wait_for_handlers(stop, mailbox)
 
+    async def _wait_for_handlers(self, stop: HandlerStop, mailbox: Mailbox) -> None:
+        """Wait for a closing agent's handlers, and cancel those that run out of time."""
         # A task that a handler has started may be what that handler awaits, as in ``wait_for(agent.close(), 5)``.
         handlers = self._mailboxes.handlers
-        may_be_awaited = mailbox is self._mailboxes.of_current_handler() and not handlers.is_current_task()
+        may_be_awaited = self._mailboxes.of_current_handler() is mailbox and not handlers.is_current_task()
         while stop.is_waiting and stop.has_time:
             if may_be_awaited and len(stop.awaited_calls()) == 1:
                 return

@@ -529,7 +529,8 @@ class Execution(JobInvocation):
         # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
         if waits_for_threads and self.slot.has_busy_threads:
             await self.slot.finish_running_work(grace_s=None)
-        if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.claim.is_settled:
+        has_ended = self._lifecycle.state in (AttemptState.ENDED, AttemptState.BLOCKED) and self._handover is None
+        if not has_ended and not self.claim.is_settled:
             self.stop()
             # A drain and a shutdown may both get here. They send the same transaction, and only one succeeds.
             if self._handover is None:

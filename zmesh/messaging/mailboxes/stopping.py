@@ -158,7 +158,7 @@ class HandlerStop:
                 if agent.mailbox.backlog and not may_continue:
                     self._drop_backlog(agent)
 
-        self._recently_busy = self._busy
+        self._recently_busy = self._busy.intersection(self._agents)
         self._busy = self._find_busy()
         if self._busy and elapsed_s >= SLOW_STOP_S and not self._is_logged:
             self._is_logged = True

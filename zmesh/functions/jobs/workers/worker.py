@@ -123,6 +123,7 @@ class Worker:
         # 3. When its task ends, it leaves both. It moves to ``_closing`` if it may have left tasks or threads behind.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}
         self._executions: dict[str, Execution] = {}
+        self._requeued: dict[Execution, None] = {}  # The executions whose handover has begun.
         self._closing: dict[asyncio.Task[None], Execution] = {}
         # These jobs were cancelled, or taken by another worker.
         self._interrupted: set[str] = set()
@@ -525,10 +526,11 @@ class Worker:
         for execution in freed_with_lease:
             execution.stop_and_drop_claim()
 
-        # Each remaining job is requeued with a transaction of its own.
+        # Each remaining job is requeued with a transaction of its own. That of an earlier call may still be in flight.
+        self._requeued.update(dict.fromkeys(executions))
         hand_overs = [
             execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
-            for execution in executions
+            for execution in self._requeued
             if not execution.claim.is_settled
         ]
         if freed_with_lease:
