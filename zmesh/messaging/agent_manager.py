@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Final
@@ -51,8 +50,6 @@ from zmesh.transport.interfaces import BroadcastSigning
 # When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
 # interval between these announcements grows by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
-# A closing agent that has a replacement waits this long for its last messages to arrive.
-LAST_MESSAGES_S: Final = 5.0
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 
 
@@ -144,7 +141,6 @@ class AgentManager:
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
         self._grace_period_s = grace_period_s
-        self._links = plane.links
         # The event of a closing agent is set once the agent is removed.
         self._closing: dict[int, asyncio.Event] = {}
         runtime.access.on_sender.append(self.homes.remember_sender)
@@ -230,7 +226,6 @@ class AgentManager:
         self._closing[agent_id] = asyncio.Event()
         try:
             await self._finish_handlers(mailbox)
-            await self._send_last_messages(agent, mailbox)
         finally:
             self._closing.pop(agent_id).set()
             if not mailbox.closed:
@@ -262,26 +257,14 @@ class AgentManager:
         for call in stop.awaited_calls():
             handlers.cancel(call, f"agent {mailbox.agent_id} was closed, and its handler did not end in time")
 
-    async def _send_last_messages(self, agent: Agent, mailbox: Mailbox) -> None:
-        """Stay listed while a replacement takes the id, or else receivers would refuse the messages in flight."""
-        if not self.yield_id(agent):
-            return
-        mailbox.refuse_all()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_MESSAGES_S):
-                for link in [link for link in self._links.all() if link.unacknowledged and link.is_reachable]:
-                    with suppress(NetworkError):
-                        await link.flush_control_messages()
-
-    def yield_id(self, agent: Agent) -> bool:
-        """Let a replacement have the id of an agent whose handlers have ended. Returns whether there is one.
+    def yield_id(self, agent: Agent) -> None:
+        """Let a replacement have the id of an agent whose handlers have ended.
 
         Without a replacement nothing is announced, because each change of a record costs the whole mesh a new view.
         """
         is_replaced = len(self._registry.table.index.homes_of(agent.agent_id)) > 1
-        if is_replaced and STOPPED_KEY not in agent.metadata and not self.agents.has_left:
+        if is_replaced and STOPPED_KEY not in agent.metadata:
             agent.metadata[STOPPED_KEY] = ""
-        return is_replaced
 
     async def _remove(self, agent: Agent) -> None:
         agent_id = agent.agent_id

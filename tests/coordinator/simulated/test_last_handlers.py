@@ -236,4 +236,4 @@ async def test_the_last_messages_of_an_agent_arrive_although_a_replacement_has_i
         stopping = asyncio.create_task(stop(robot, ending))
         await mesh.until(lambda: desk.network.registry.agent(ROBOT).node_id == "new", 3)
     await stopping
-    assert handler.got == [0, 1]
+    await mesh.until(lambda: handler.got == [0, 1], 5)
