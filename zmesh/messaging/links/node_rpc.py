@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.process.tasks import MAX_QUERIED
@@ -13,50 +13,10 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control_codec import (
-    ActivityReport,
-    AuditReport,
-    CheckpointReport,
-    ControlMessage,
-    DrainReport,
-    GroupsReport,
-    HistoryReport,
-    InventoryPage,
-    LossReport,
-    MessageReport,
-    PolicyReport,
-    ReleaseConnection,
-    ReplicaReport,
-    RulingsReport,
-    TopicsReport,
-)
+from zmesh.messaging.protocol.control_codec import ControlMessage, QueryReply, ReleaseConnection
 from zmesh.registry.registry import Registry
 
-# ``NodeRpc`` registers a handler for each of these reply types at startup. A reply can arrive before the node has made
-# any call, if the node has restarted and its previous process sent the request.
-REPLY_TYPES: Final = (
-    ActivityReport,
-    AuditReport,
-    CheckpointReport,
-    DrainReport,
-    GroupsReport,
-    HistoryReport,
-    InventoryPage,
-    LossReport,
-    MessageReport,
-    PolicyReport,
-    ReplicaReport,
-    RulingsReport,
-    TopicsReport,
-)
-
-
-class _Reply(Protocol):
-    @property
-    def request_id(self) -> int: ...
-
-
-R = TypeVar("R", bound=_Reply)
+R = TypeVar("R", bound=QueryReply)
 
 
 class _PendingCall(NamedTuple):
@@ -84,7 +44,8 @@ class NodeRpc:
         self._registry = registry
         self.pending: PendingReplies[Any, _PendingCall] = PendingReplies(plane.runtime.loop)
         self._connections = _QueryConnections(plane.links, registry)
-        for reply_type in REPLY_TYPES:
+        # A reply can arrive before this node has made any call, if its previous process has sent the request.
+        for reply_type in QueryReply.__subclasses__():
             plane.dispatcher.register_control(reply_type, self._receive_reply)
         plane.dispatcher.register_control(ReleaseConnection, self._connections.handle_release)
         plane.dispatcher.on_session_lost.append(self._fail_calls)
@@ -97,34 +58,20 @@ class NodeRpc:
         """Send a control message that has no reply. Raises ``NetworkError``."""
         self.link_to(node_id).append_control(message)
 
-    async def call(self, node_id: str, make_request: Callable[[int], ControlMessage], reply_type: type[R]) -> R:
+    async def call(
+        self,
+        node_id: str,
+        make_request: Callable[[int], ControlMessage],
+        reply_type: type[R],
+        on_part: Callable[[R], bool] | None = None,
+    ) -> R:
         """Send a request to a node, and return the reply.
 
         ``make_request`` takes the request id, and builds the request. Raises ``PeerLost`` if the session ends.
+
+        If the reply comes in several parts, ``on_part`` is called with each, and must return True for the last part,
+        which is returned. Such a call keeps waiting if the peer is lost, so always use it with a timeout.
         """
-        return await self._call(node_id, make_request, reply_type, None)
-
-    async def call_multipart(
-        self,
-        node_id: str,
-        make_request: Callable[[int], ControlMessage],
-        reply_type: type[R],
-        on_part: Callable[[R], bool],
-    ) -> R:
-        """Like ``call``, for a reply that comes in several parts. Returns the last part.
-
-        ``on_part`` is called with each part, and must return True for the last part. Unlike ``call``, this method keeps
-        waiting if the peer is lost, so always use it with a timeout.
-        """
-        return await self._call(node_id, make_request, reply_type, on_part)
-
-    async def _call(
-        self,
-        node_id: str,
-        make_request: Callable[[int], ControlMessage],
-        reply_type: type[R],
-        on_part: Callable[[R], bool] | None,
-    ) -> R:
         link = self.link_to(node_id)
         link.check_open()
         self._connections.mark_used(link)
@@ -138,7 +85,7 @@ class NodeRpc:
         finally:
             self._connections.trim(self.pending)
 
-    def _receive_reply(self, outbox: Outbox, reply: _Reply) -> None:
+    def _receive_reply(self, outbox: Outbox, reply: QueryReply) -> None:
         pending = self.pending.find(outbox.origin.node_id, reply.request_id)
         if (link := self._links.get(outbox.origin.node_id)) is not None:
             link.query_records += 1

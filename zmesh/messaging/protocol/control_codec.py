@@ -10,6 +10,8 @@ Each message is a MessagePack array that begins with its ``tag``, so field names
 from __future__ import annotations
 
 import enum
+from functools import reduce
+from operator import or_
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -35,10 +37,26 @@ _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
 MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
 
 
+class ControlMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The base of all control messages. Each subclass with a ``tag`` can be decoded."""
+
+
+class NodeQuery(ControlMessage):
+    """A request that ``NodeRpc`` sends."""
+
+    request_id: WireNumber
+
+
+class QueryReply(ControlMessage):
+    """The answer to the ``NodeQuery`` with the same ``request_id``."""
+
+    request_id: WireNumber
+
+
 # -- delivery and backpressure -----------------------------------------------------------------------------------------
 
 
-class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+class AskOutcome(ControlMessage, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
     number: WireNumber
@@ -46,7 +64,7 @@ class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
-class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+class OutcomeReport(ControlMessage, tag=1):
     """Answers ``AskOutcome``.
 
     ``outcome`` is "handled", or the reason why the record was lost. It is "forgotten" if the node no longer knows.
@@ -59,7 +77,7 @@ class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
-class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class RefusalReport(ControlMessage, tag=2):
     """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
 
     number: WireNumber
@@ -68,7 +86,7 @@ class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     detail: _Detail
 
 
-class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+class AllowanceUpdate(ControlMessage, tag=3):
     """Tells a sender that the mailbox of ``agent`` is full.
 
     The sender may send ``allowance`` more messages, and must then wait. Priorities above ``priority`` are exempt. An
@@ -84,33 +102,31 @@ class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
 StallTarget = WireAgentId | Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
 
 
-class AskStall(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=43):
+class AskStall(ControlMessage, tag=43):
     """Tells a node that a sender waits for a full mailbox, and asks whether that is still read."""
 
     target: StallTarget
 
 
-class StallReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=44):
+class StallReport(ControlMessage, tag=44):
     """Answers ``AskStall``. ``reason`` describes the stall, or is empty if there is none."""
 
     target: StallTarget
     reason: _Detail
 
 
-class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+class AskMessageReport(NodeQuery, tag=4):
     """Asks a node for the delivery status of a message."""
 
-    request_id: WireNumber
     message_id: _MessageId
 
 
-class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+class MessageReport(QueryReply, tag=5):
     """Answers ``AskMessageReport`` with the message's state, and the cause if it failed.
 
     ``when_ms`` is 0 if unknown.
     """
 
-    request_id: WireNumber
     state: _ShortText
     cause: _ShortText
     when_ms: WireTimestamp
@@ -126,10 +142,9 @@ MAX_REFUSALS: Final = 100
 MAX_POLICIES: Final = 64
 
 
-class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+class AskPolicy(NodeQuery, tag=6):
     """Asks a node for the policy that it enforces."""
 
-    request_id: WireNumber
     wants_history: bool = False
     # If this is not 0, the answer should include the policy with this number.
     wanted: WireNumber = 0
@@ -140,13 +155,12 @@ _Refusals = Annotated[list[tuple[WireNodeName, _Detail, WireNumber]], Meta(max_l
 _OwnRefusals = Annotated[list[tuple[_Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
 
 
-class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+class PolicyReport(QueryReply, tag=7):
     """Answers ``AskPolicy``. ``number`` is the version of the enforced policy, or 0 if there is no policy.
 
     ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
     """
 
-    request_id: WireNumber
     number: WireNumber
     refusals: _Refusals = []
     # A new policy can be tested in a dry run. These list the actions that it would newly refuse or newly allow.
@@ -159,7 +173,7 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     digest: WireNumber = 0
 
 
-class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
+class RefusalsLeft(ControlMessage, tag=21):
     """Hands refusal counts to another node, because their node departs, or is a client that gets a new policy.
 
     The counts say how often the policy with this ``number`` has denied each action.
@@ -179,33 +193,30 @@ _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
-class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
+class AskCountersignature(NodeQuery, tag=8):
     """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
 
-    request_id: WireNumber
     log: _LogId
     number: WireNumber
     hash: _LogHash
 
 
-class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
+class AskCheckpoints(NodeQuery, tag=9):
     """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
 
-    request_id: WireNumber
     node_id: WireNodeName
     # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
     # reset before it answers. See ``zmesh/security/auditing/reset.py``.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
-class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
+class CheckpointReport(QueryReply, tag=10):
     """Answers ``AskCountersignature`` or ``AskCheckpoints`` with signed checkpoints of an audit log.
 
     ``proofs`` holds the checkpoints, in the format of ``zmesh/security/auditing/verify.py``. The list is empty if the
     answering node keeps no audit log, or if it is asked to sign too often.
     """
 
-    request_id: WireNumber
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
     # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
     refusal: _Detail = ""
@@ -217,19 +228,16 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 MAX_REPORTED: Final = 100
 
 
-class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
+class AskActivity(NodeQuery, tag=11):
     """Asks a node for its statistics and problems."""
 
-    request_id: WireNumber
 
-
-class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
+class ActivityReport(QueryReply, tag=12):
     """Answers ``AskActivity``.
 
     ``numbers`` and ``durations`` are keyed by field names of ``Statistics``.
     """
 
-    request_id: WireNumber
     numbers: Annotated[dict[_ShortText, WireNumber], Meta(max_length=256)]
     # Each value is a histogram: (sum of all durations in microseconds, bucket counts).
     durations: Annotated[dict[_ShortText, tuple[WireNumber, list[WireNumber]]], Meta(max_length=16)]
@@ -264,32 +272,30 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_in_directory: bool = False  # Its group is a ``DurableGroup``, so publishers need not remember the agent.
 
 
-class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
+class AskMembers(ControlMessage, tag=13):
     """Asks a node which groups its agents have joined, and subscribes to changes."""
 
 
-class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
+class MembersReport(ControlMessage, tag=14):
     """Answers ``AskMembers``, in several parts if the list is long. Each later change is reported the same way."""
 
     members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
     is_last: bool = True
 
 
-class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
+class AskDrain(NodeQuery, tag=15):
     """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false."""
 
-    request_id: WireNumber
     is_on: bool
     timeout_ms: WireNumber
 
 
-class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
+class DrainReport(QueryReply, tag=16):
     """Answers ``AskDrain`` when the node has drained, or the timeout has passed.
 
     ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
     """
 
-    request_id: WireNumber
     left: Annotated[dict[_ShortText, WireNumber], Meta(max_length=16)]
     # If the node has refused the request, this is the reason.
     refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
@@ -309,23 +315,19 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     detail: _Detail
 
 
-class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
+class AskLosses(NodeQuery, tag=17):
     """Asks a node for its recent message losses."""
 
-    request_id: WireNumber
 
-
-class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
+class LossReport(QueryReply, tag=18):
     """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
 
-    request_id: WireNumber
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
 
 
-class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
+class AskAudit(NodeQuery, tag=19):
     """Asks a node to search its audit log."""
 
-    request_id: WireNumber
     # An entry matches if it contains all these words.
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
     since_ms: WireTimestamp
@@ -333,10 +335,9 @@ class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
     refused: bool  # True selects only refusals and failures.
 
 
-class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
+class AuditReport(QueryReply, tag=20):
     """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
 
-    request_id: WireNumber
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
     # If entries are missing, the report with ``is_last`` gives the reason here.
@@ -348,46 +349,41 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
 _Digest = Annotated[int, Meta(ge=0)]
 
 
-class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
+class AskRulings(NodeQuery, tag=22):
     """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
 
-    request_id: WireNumber
 
-
-class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
+class RulingsReport(QueryReply, tag=23):
     """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
 
-    request_id: WireNumber
     digest: _Digest
     # This digest is 0 if the node cannot read its file of rulings.
     stored: _Digest
     cannot_store: bool = False  # The node's last attempt to store its rulings has failed.
 
 
-class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
+class AskInventory(NodeQuery, tag=24):
     """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
 
-    request_id: WireNumber
     first: WireNumber
 
 
-class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
+class InventoryPage(QueryReply, tag=25):
     """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
 
-    request_id: WireNumber
     entries: bytes = b""
     next: WireNumber = 0
     refusal: _Detail = ""
 
 
-class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
+class InventoryChanged(ControlMessage, tag=26):
     """Tells other certificate issuers that the sender's inventory has changed. They then send ``AskInventory``."""
 
 
 # -- concurrency slots -------------------------------------------------------------------------------------------------
 
 
-class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
+class SlotRequest(ControlMessage, tag=27):
     """Asks ``agent`` to reserve concurrency slots for the requests of ``from_agent`` (docs/spec/14).
 
     ``from_agent`` wants ``slots`` more slots, and gives back ``unused`` slots.
@@ -400,7 +396,7 @@ class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27
     unused: WireNumber
 
 
-class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
+class SlotGrant(ControlMessage, tag=28):
     """``agent`` has reserved a concurrency slot for the next request of ``to_agent``."""
 
     agent: WireAgentId
@@ -427,20 +423,18 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     has_leader: bool
 
 
-class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
+class AskReplicas(NodeQuery, tag=29):
     """Asks a node for the state of its Raft replicas.
 
     If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
     """
 
-    request_id: WireNumber
     recover: ReplicaState | None = None
 
 
-class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
+class ReplicaReport(QueryReply, tag=30):
     """The answer to ``AskReplicas``."""
 
-    request_id: WireNumber
     replicas: list[ReplicaState] = []
     refusal: _Detail = ""
 
@@ -448,10 +442,9 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
 # -- statistics of functions and topics --------------------------------------------------------------------------------
 
 
-class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
+class AskHistory(NodeQuery, tag=31):
     """A long poll for the statistics of a node's functions."""
 
-    request_id: WireNumber
     # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
     # ``after`` is the highest revision of the statistics received so far.
     epoch: WireNumber
@@ -459,10 +452,9 @@ class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31)
     waits: bool = True  # False asks for an answer at once, even if nothing has changed.
 
 
-class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
+class HistoryReport(QueryReply, tag=32):
     """The answer to ``AskHistory``."""
 
-    request_id: WireNumber
     # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
     epoch: WireNumber
     now_ms: WireTimestamp
@@ -474,10 +466,9 @@ _TopicName = Annotated[str, Meta(min_length=1, max_length=255)]
 _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 
 
-class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
+class AskTopics(NodeQuery, tag=33):
     """Asks for a node's publishers and subscribers."""
 
-    request_id: WireNumber
     pattern: _TopicName
 
 
@@ -506,15 +497,14 @@ class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
     is_slow: bool
 
 
-class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
+class TopicsReport(QueryReply, tag=34):
     """One part of the answer to ``AskTopics``."""
 
-    request_id: WireNumber
     entries: list[ReportedPublisher | ReportedSubscriber]
     is_last: bool
 
 
-class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
+class ReleaseConnection(ControlMessage, tag=35):
     """Tells a node that the sender has finished querying it, so that it closes its idle connection."""
 
 
@@ -569,23 +559,20 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
         return self.state >= GroupState.REPLACED
 
 
-class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
+class ShareGroups(ControlMessage, tag=36):
     """Records for the receiver's directory of durable groups."""
 
     groups: Annotated[list[DurableGroup], Meta(max_length=GROUPS_PER_PART)]
 
 
-class AskGroups(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
+class AskGroups(NodeQuery, tag=37):
     """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
 
-    request_id: WireNumber
     follows: bool  # The receiver first shares its whole directory, and from then on each change.
 
 
-class AskBacklogs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
+class AskBacklogs(NodeQuery, tag=38):
     """Asks how many events in the receiver's journal wait for each durable group."""
-
-    request_id: WireNumber
 
 
 class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -597,10 +584,9 @@ class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
     oldest_ms: WireNumber
 
 
-class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
+class GroupsReport(QueryReply, tag=39):
     """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
 
-    request_id: WireNumber
     backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
     is_last: bool = True
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
@@ -610,13 +596,12 @@ class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
 MAX_LETTERS: Final = 1000
 
 
-class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
+class AskDeadLetters(NodeQuery, tag=40):
     """Asks a node to act on dead letters.
 
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
     """
 
-    request_id: WireNumber
     action: Literal["list", "replay", "purge"]
     node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
     letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
@@ -626,23 +611,23 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
 # -- shutdown ----------------------------------------------------------------------------------------------------------
 
 
-class LeaveNotice(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=41):
+class LeaveNotice(ControlMessage, tag=41):
     """Tells a node that this process of the sender has begun to leave the mesh."""
 
     incarnation: WireNumber
 
 
-class LeaveAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=42):
+class LeaveAnswer(ControlMessage, tag=42):
     """Answers ``LeaveNotice``, behind all messages for which the answering node had chosen the leaving one."""
 
 
-class ClosingNotice(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=45):
+class ClosingNotice(ControlMessage, tag=45):
     """Tells a sender that an agent is closing, while messages from that sender wait in its mailbox."""
 
     agent: WireAgentId
 
 
-class RecallWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=46):
+class RecallWork(ControlMessage, tag=46):
     """Asks a stopping agent for the messages from number ``first`` to below ``end``, if they have not begun."""
 
     agent: WireAgentId
@@ -659,7 +644,7 @@ class ReturnReason(enum.IntEnum):
     CANCELLED = 3  # The stop has cancelled their handler, so no other agent may get them.
 
 
-class ReturnedWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=47):
+class ReturnedWork(ControlMessage, tag=47):
     """Tells a sender that its one-way messages from number ``first`` to below ``end`` will not be handled here."""
 
     agent: WireAgentId
@@ -671,7 +656,7 @@ class ReturnedWork(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4
     prefix: _MessageId
 
 
-class ReturnVerdict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=48):
+class ReturnVerdict(ControlMessage, tag=48):
     """Answers ``ReturnedWork``: the messages go to another agent, or else are lost."""
 
     first: WireNumber
@@ -679,7 +664,7 @@ class ReturnVerdict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     is_moved: bool
 
 
-class AskWaiting(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=49):
+class AskWaiting(ControlMessage, tag=49):
     """Asks which of the sender's one-way messages with a number less than ``below`` still wait in mailboxes."""
 
     below: WireNumber
@@ -693,7 +678,7 @@ class WaitingMessages(msgspec.Struct, array_like=True, gc=False):
     count: WireNumber
 
 
-class WaitingReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=50):
+class WaitingReport(ControlMessage, tag=50):
     """Answers ``AskWaiting``. It omits the agents for which nothing waits."""
 
     below: WireNumber
@@ -702,62 +687,13 @@ class WaitingReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 # -- encoding ----------------------------------------------------------------------------------------------------------
 
-ControlMessage = (
-    AskOutcome
-    | OutcomeReport
-    | RefusalReport
-    | AllowanceUpdate
-    | AskStall
-    | StallReport
-    | SlotRequest
-    | SlotGrant
-    | AskMessageReport
-    | MessageReport
-    | AskPolicy
-    | PolicyReport
-    | RefusalsLeft
-    | AskCountersignature
-    | AskCheckpoints
-    | CheckpointReport
-    | AskActivity
-    | ActivityReport
-    | AskMembers
-    | MembersReport
-    | AskDrain
-    | DrainReport
-    | AskLosses
-    | LossReport
-    | AskAudit
-    | AuditReport
-    | AskRulings
-    | RulingsReport
-    | AskInventory
-    | InventoryPage
-    | InventoryChanged
-    | AskReplicas
-    | ReplicaReport
-    | AskHistory
-    | HistoryReport
-    | AskTopics
-    | TopicsReport
-    | ReleaseConnection
-    | ShareGroups
-    | AskGroups
-    | AskBacklogs
-    | GroupsReport
-    | AskDeadLetters
-    | LeaveNotice
-    | LeaveAnswer
-    | ClosingNotice
-    | RecallWork
-    | ReturnedWork
-    | ReturnVerdict
-    | AskWaiting
-    | WaitingReport
-)
-
-
-_decoder = LateDecoder(ControlMessage)
+CONTROL_TYPES: Final = [
+    control_type
+    for base in (ControlMessage, NodeQuery, QueryReply)
+    for control_type in base.__subclasses__()
+    if control_type.__struct_config__.tag is not None
+]
+_decoder = LateDecoder(reduce(or_, CONTROL_TYPES))
 
 
 def encode_control(control: ControlMessage) -> bytes:

@@ -134,7 +134,7 @@ class AuditSearch:
 
         try:
             async with asyncio.timeout(timeout_s):
-                last = await self._rpc.call_multipart(node_id, make_request, AuditReport, collect)
+                last = await self._rpc.call(node_id, make_request, AuditReport, collect)
                 return _findings_of(node_id, entries, last.error)
         except TimeoutError:
             return _findings_of(node_id, entries, f"it did not answer within {timeout_s:g} s", "silent")

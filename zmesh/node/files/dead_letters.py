@@ -149,7 +149,7 @@ class MeshDeadLetters:
 
         with suppress(TimeoutError, NetworkError, MsgspecError):
             async with asyncio.timeout(timeout_s):
-                await self._rpc.call_multipart(name, make_request, DeadLettersPart, add_part)
+                await self._rpc.call(name, make_request, DeadLettersPart, add_part)
             return msgpack.decode(b"".join(parts), type=list[JournalResult])
         return [JournalResult(name, cause="silent", detail=f"no answer within {timeout_s:g} s, but it may still act")]
 

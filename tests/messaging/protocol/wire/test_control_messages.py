@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.control_codec import ControlMessage, decode_control, encode_control
+from zmesh.messaging.protocol.control_codec import CONTROL_TYPES, decode_control, encode_control
 
 CONTROLS = accepted("03-data-plane", of="node note")
 
 
 def test_there_is_a_vector_of_each_kind() -> None:
-    assert {meaning[0] for _, meaning in CONTROLS.values()} == set(range(len(ControlMessage.__args__)))
+    assert {meaning[0] for _, meaning in CONTROLS.values()} == set(range(len(CONTROL_TYPES)))
 
 
 @pytest.mark.parametrize("name", CONTROLS)

@@ -95,7 +95,7 @@ class GroupListing:
 
         with suppress(TimeoutError, NetworkError):
             async with asyncio.timeout(timeout_s):
-                await self._rpc.call_multipart(node_id, AskBacklogs, GroupsReport, add_part)
+                await self._rpc.call(node_id, AskBacklogs, GroupsReport, add_part)
         return found
 
     def _handle_request(self, reply_to: Outbox, request: AskBacklogs) -> None:
