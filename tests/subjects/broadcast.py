@@ -16,12 +16,12 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmesh.messaging.protocol.frames import TopicControlKind
 from zmesh.messaging.protocol.kept_frames import FRAME_OVERHEAD_BYTES, KEPT_WINDOWS
 from zmesh.messaging.protocol.paths import SubscriberPaths
 from zmesh.messaging.protocol.topic_effects import (
     NotifySubscriber,
     PublisherEffect,
-    PublisherSignal,
     SendRepair,
     SubscriberLagging,
 )
@@ -219,9 +219,9 @@ class SubscriberProcess(Process):
     def receive(self, now: float, sender: str, message: Any) -> None:
         if isinstance(message, Published):
             self._take(self.machine.receive(now, message.first, message.count, message.size, message))
-        elif isinstance(message, NotifySubscriber) and message.signal is PublisherSignal.GONE:
+        elif isinstance(message, NotifySubscriber) and message.signal is TopicControlKind.GONE:
             self._take(self.machine.receive_gone(now, message.position))
-        elif isinstance(message, NotifySubscriber) and message.signal is PublisherSignal.SUBSCRIBED:
+        elif isinstance(message, NotifySubscriber) and message.signal is TopicControlKind.SUBSCRIBED:
             self._take(self.machine.receive_subscribed(now, message.position))
         elif isinstance(message, NotifySubscriber):
             self.machine.receive_position(now, message.position)
@@ -556,7 +556,7 @@ class NamedPublisherProcess(PublisherProcess):
         """Remind, give up. Whoever hears by a pattern is told again where it begins."""
         effects = self.machine.handle_timeout(now)
         for effect in effects:
-            if isinstance(effect, NotifySubscriber) and effect.signal is PublisherSignal.SUBSCRIBED:
+            if isinstance(effect, NotifySubscriber) and effect.signal is TopicControlKind.SUBSCRIBED:
                 self.host.observe(Subscribed(effect.node_id, effect.position, is_new=False))
         self._apply(effects)
 

@@ -21,9 +21,9 @@ from zmesh.messaging.outbox import (
 from zmesh.messaging.protocol.frames import (
     BroadcastOptions,
     RecordGroup,
+    RetainedMessage,
     TraceHeaders,
 )
-from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.tracing import classes_header
 
 # This table is indexed by the message type on the wire. A sealed (end-to-end encrypted) message adds the number of

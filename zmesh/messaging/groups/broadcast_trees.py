@@ -48,7 +48,7 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Origin, Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, RecordGroup, options_of
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.trees.codec import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.messaging.protocol.trees.overlay import LONGEST_TRY_S, TRY_S, Overlay, Rings
@@ -319,7 +319,7 @@ class BroadcastTrees:
         if topic_frame.agents_version:
             self._runtime.on_agents_version(frame.origin, frame.incarnation, topic_frame.agents_version, None)
         published = PublishedMessages(
-            topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
+            topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, topic_frame.options
         )
         published.published_at = data.arrived_at
         origin = self._origin_of(frame.origin, frame.incarnation)

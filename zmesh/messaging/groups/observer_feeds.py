@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import count
 from typing import Final, Generic, TypeVar
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import INLINE_BYTES
@@ -26,9 +26,8 @@ from zmesh.base.wildcards import matches
 from zmesh.errors import PeerLost
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
-from zmesh.messaging.protocol.frames import RetainedRecord, encode
+from zmesh.messaging.protocol.frames import RetainedMessage, encode
 from zmesh.messaging.protocol.kept_frames import HeldFrame, LargeFrame
-from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
@@ -144,15 +143,13 @@ class ObserverFeed:
 
     def offer_retained(self, group: str, records: Iterable[RetainedMessage]) -> None:
         for record in records:
-            without_payload = replace(record, payload=b"")
-            data = encode(RetainedRecord(*astuple(without_payload)))
             frame = ObservedFrame(
                 self.request.observer,
                 group,
                 self._runtime.incarnation,
                 first=record.number,
                 count=1,
-                data=data,
+                data=encode(replace(record, payload=b"")),
                 body=record.payload,
                 is_retained=True,
             )

@@ -13,7 +13,8 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import WildcardIndex, covers, is_pattern, overlaps
 from zmesh.errors import ConfigurationError
-from zmesh.messaging.protocol.replay import RetainedMessage, RetainedStore
+from zmesh.messaging.protocol.frames import RetainedMessage
+from zmesh.messaging.protocol.replay import RetainedStore
 
 T = TypeVar("T")
 MAX_LAST: Final = 1_000_000

@@ -634,11 +634,6 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     return frame
 
 
-def options_of(frame: TopicFrame) -> BroadcastOptions | None:
-    """Return the frame's broadcast options, or None if it has none."""
-    return frame.options if isinstance(frame, TopicFrameWithOptions) else None
-
-
 # -- retained messages -------------------------------------------------------------------------------------------------
 
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
@@ -646,18 +641,24 @@ def options_of(frame: TopicFrame) -> BroadcastOptions | None:
 
 # An encoded ``RetainedPage`` starts with this byte, which distinguishes it from a retransmitted topic frame.
 RETAINED: Final = b"r"
+# Each retained message counts as this many bytes more than its payload and key.
+RETAINED_OVERHEAD_BYTES: Final = 200
 
 
-class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
-    """A retained message, with the number under which it was published."""
+class RetainedMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A message as it was published. ``timestamp`` is in ms since the epoch; ``key`` is "" if it has none."""
 
     number: WireNumber
     timestamp: WireTimestamp
     from_agent: WireAgentId
     key: str
     payload: bytes
-    encoding: Encoding
-    classes: _TraceText  # This names the Python classes of a typed event.
+    encoding: Encoding = Encoding.BYTES
+    classes: _TraceText = ""  # This names the Python classes of a typed event.
+
+    @property
+    def size(self) -> int:
+        return len(self.payload) + len(self.key) + len(self.classes) + RETAINED_OVERHEAD_BYTES
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):
@@ -672,7 +673,7 @@ class RetainedPage(msgspec.Struct, array_like=True, gc=False):
     last: WireNumber
     first: WireNumber
     until: WireNumber
-    records: list[RetainedRecord]
+    records: list[RetainedMessage]
 
 
 _retained_decoder = LateDecoder(RetainedPage)

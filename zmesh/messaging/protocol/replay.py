@@ -16,31 +16,12 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.model import Encoding
+from zmesh.messaging.protocol.frames import RetainedMessage
 
 # -- retained messages: the last ones of each key, for agents that join late -------------------------------------------
 
 # A page of this size is well below the limit of a frame, and takes each event loop about a millisecond.
 PAGE_BYTES: Final = 256 * 1024
-# Each record counts as this many bytes more than its payload and key.
-RECORD_BYTES: Final = 200
-
-
-class RetainedMessage(Struct, frozen=True):
-    """A message as it was published. ``timestamp`` is in ms since the epoch; ``key`` is "" if it has none."""
-
-    number: int
-    timestamp: int
-    from_agent: int
-    key: str
-    payload: bytes
-    encoding: Encoding = Encoding.BYTES
-    # This is the value of the message's ``CLASSES_HEADER``, which names the classes of a typed event.
-    classes: str = ""
-
-    @property
-    def size(self) -> int:
-        return len(self.payload) + len(self.key) + len(self.classes) + RECORD_BYTES
 
 
 class ReplayPage(Struct, frozen=True):
@@ -48,7 +29,7 @@ class ReplayPage(Struct, frozen=True):
 
     first: int
     until: int
-    records: Sequence[RetainedMessage]
+    records: list[RetainedMessage]
 
 
 class RetainedStore:
@@ -101,21 +82,15 @@ class RetainedStore:
 
     def page_of_last(self, count: int, end: int) -> ReplayPage:
         """The first page of the last ``count`` records; ``end`` is the number that the next record will have."""
-        numbers = list(self._records)
-        newest = numbers[max(0, len(numbers) - count) :]
-        first = newest[0] if newest else end
-        return self._page(newest, first, end)
+        newest = list(self._records)[-count:]
+        return self.page_from(newest[0] if newest else end, end)
 
     def page_from(self, first: int, end: int) -> ReplayPage:
-        """A page of the records from number ``first`` on."""
+        """A page of the records from number ``first`` on. If they do not all fit, it stops before ``end``."""
         numbers = list(self._records)
-        return self._page(numbers[bisect_left(numbers, first) :], first, end)
-
-    def _page(self, numbers: Sequence[int], first: int, end: int) -> ReplayPage:
-        """Fill a page with the records that have these numbers. If they do not all fit, it stops before ``end``."""
         records: list[RetainedMessage] = []
         size = 0
-        for number in numbers:
+        for number in numbers[bisect_left(numbers, first) :]:
             record = self._records[number]
             if records and size + record.size > PAGE_BYTES:
                 return ReplayPage(first, number, records)

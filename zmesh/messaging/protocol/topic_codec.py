@@ -26,7 +26,7 @@ from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
 from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import RetainedRecord, TraceHeaders
+from zmesh.messaging.protocol.frames import RetainedMessage, TraceHeaders
 
 # The ``message_type`` of a UNICAST record group has one of these two values.
 HEADER = 0
@@ -310,10 +310,10 @@ class PauseRefusal(Struct, array_like=True, frozen=True, gc=False, tag=23):
     group: _Group
 
 
-def decode_retained_record(data: bytes) -> RetainedRecord:
+def decode_retained_record(data: bytes) -> RetainedMessage:
     """Decode the ``data`` of a retained ``ObservedFrame``. Raises ``ProtocolViolation`` for any invalid input."""
     try:
-        return msgspec.msgpack.decode(data, type=RetainedRecord)
+        return msgspec.msgpack.decode(data, type=RetainedMessage)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_note", f"invalid retained record: {error}") from None
 

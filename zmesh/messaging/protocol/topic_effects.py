@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import enum
-
 from msgspec import Struct
 
+from zmesh.messaging.protocol.frames import TopicControlKind
 from zmesh.messaging.protocol.kept_frames import LargeFrame
 
 
-class PublisherSignal(enum.Enum):
-    """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has their numbers on the wire."""
-
-    SUBSCRIBED = "subscribed"  # The subscription begins at the position.
-    TAIL = "tail"  # Everything below the position has been published.
-    GONE = "gone"  # Nothing below the position can be sent again.
-
-
 class NotifySubscriber(Struct, frozen=True):
-    """Send a subscriber this signal. ``position`` is a message number."""
+    """Send a subscriber the signal SUBSCRIBED, TAIL or GONE. ``position`` is a message number."""
 
     node_id: str
-    signal: PublisherSignal
+    signal: TopicControlKind
     position: int
 
 

@@ -41,14 +41,9 @@ class Deliver(Struct, Generic[T], frozen=True):
 
 
 class Lost(Struct, frozen=True):
-    """``count`` messages will never be delivered."""
+    """``count`` messages, from number ``first`` on, will never be delivered."""
 
-    count: int
-
-
-class Overtaken(Struct, frozen=True):
-    """The position has passed ``count`` urgent messages, which were delivered earlier, out of order."""
-
+    first: int
     count: int
 
 
@@ -59,7 +54,7 @@ class ReportPosition(Struct, frozen=True):
     repair: bool
 
 
-SubscriberEffect = Deliver[T] | Lost | Overtaken | ReportPosition
+SubscriberEffect = Deliver[T] | Lost | ReportPosition
 
 
 class _BufferedFrame(Struct, Generic[T]):
@@ -188,7 +183,7 @@ class TopicSubscriber(Generic[T]):
         The frame is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
 
         For example, 5 is missing when the urgent 6 arrives with ``after=2``. It is delivered at once, but the position
-        stays at 5. When 5 arrives, the effects are ``Deliver`` for 5 and ``Overtaken`` for 6, and the position is 7.
+        stays at 5. When 5 arrives, it is delivered, and the position passes 6 and becomes 7.
         """
         expected = self.expected
         buffered = self._buffered
@@ -229,9 +224,7 @@ class TopicSubscriber(Generic[T]):
             self._buffered_bytes -= buffered.size
             # A frame that begins earlier overlaps another one, which no correct publisher sends.
             if first == self.expected:
-                if buffered.frame is None:
-                    effects.append(Overtaken(buffered.count))
-                else:
+                if buffered.frame is not None:
                     effects.append(Deliver(buffered.frame))
                 self._advance(now, first + buffered.count, buffered.size)
         self._update_repair_timer(now)
@@ -282,7 +275,7 @@ class TopicSubscriber(Generic[T]):
         effects: list[SubscriberEffect[T]] = []
         while self.expected is not None and self.expected < position:
             hole_end = min([position, *self._buffered])
-            effects.append(Lost(hole_end - self.expected))
+            effects.append(Lost(self.expected, hole_end - self.expected))
             self._advance(now, hole_end, size=0)
             effects += self._deliver_buffered(now)
         return effects

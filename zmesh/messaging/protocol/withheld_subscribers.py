@@ -12,9 +12,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.messaging.protocol.frames import TopicControlKind
 from zmesh.messaging.protocol.kept_frames import HeldFrame
 from zmesh.messaging.protocol.subscriber_state import Delivery, SubscriberState
-from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect, PublisherSignal, SendRepair
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect, SendRepair
 
 # The pages of all topics in which a node is catching up fill one window together, with at most this many frames.
 MAX_PAGED_FRAMES: Final = 4096
@@ -109,7 +110,7 @@ class WithheldSubscribers:
         page = self.first_page(subscriber, frames)
         oldest = next((frame.first for frame in chain(page, frames) if frame.first >= start), end)
         if oldest > position:
-            effects.append(NotifySubscriber(node_id, PublisherSignal.GONE, oldest))
+            effects.append(NotifySubscriber(node_id, TopicControlKind.GONE, oldest))
         withholding.resent_below = oldest
         unsent = [frame for frame in page if frame.first >= oldest]
         if unsent:

@@ -23,7 +23,7 @@ from zmesh.messaging.groups.local_members import id_prefix_of, opened_record, to
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Origin, ReceivedMessage
-from zmesh.messaging.protocol.replay import RetainedMessage
+from zmesh.messaging.protocol.frames import RetainedMessage
 from zmesh.messaging.received import retained_messages
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from zmesh.messaging.protocol.frames import TopicControlKind
 from zmesh.messaging.protocol.kept_frames import HeldFrame
-from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherSignal, SendRepair, SubscriberLagging
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, SendRepair, SubscriberLagging
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, MAX_HELD_FRAMES, TopicPublisher
 
 WINDOW = 1000
@@ -37,10 +38,10 @@ def test_messages_are_numbered_from_1_even_without_subscribers(publisher: TopicP
 
 def test_a_subscription_is_answered_with_the_next_number(publisher: TopicPublisher) -> None:
     publish(publisher, 3)
-    assert publisher.subscribe(0.0, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 4),)
+    assert publisher.subscribe(0.0, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 4),)
     assert publisher.has_subscribers
     publish(publisher, 2)
-    assert publisher.subscribe(0.0, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 6),)
+    assert publisher.subscribe(0.0, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 6),)
 
 
 def test_a_new_subscriber_begins_at_its_position(publisher: TopicPublisher) -> None:
@@ -121,7 +122,7 @@ def test_frames_that_are_not_held_any_more_are_reported_as_gone(publisher: Topic
     publish(publisher, 2, b"1")
     publish(publisher, 2, b"2")
     publisher.receive_position(0.0, "a", 3)
-    gone = NotifySubscriber("a", PublisherSignal.GONE, 3)
+    gone = NotifySubscriber("a", TopicControlKind.GONE, 3)
     assert publisher.receive_repair_request(0.0, "a", 1) == (gone, SendRepair("a", (b"2",)))
 
 
@@ -139,11 +140,11 @@ def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames
     publisher.receive_arrival(0.0, "a", publisher.next_record)
     assert SubscriberLagging("a") in [effect for _, effect in told(publisher, 10.0)]
     whole = (SendRepair("a", tuple(frame.data for frame in history)),)
-    first_answer = (NotifySubscriber("a", PublisherSignal.GONE, 2), *whole)
+    first_answer = (NotifySubscriber("a", TopicControlKind.GONE, 2), *whole)
     assert publisher.receive_repair_request(20.0, "a", 1, history) == first_answer
     # The answer was lost, so the same request gets the same answer.
     assert publisher.receive_repair_request(20.5, "a", 1, history) == first_answer
-    gone = (NotifySubscriber("a", PublisherSignal.GONE, 2 + frames), SendRepair("a", ()))
+    gone = (NotifySubscriber("a", TopicControlKind.GONE, 2 + frames), SendRepair("a", ()))
     assert publisher.receive_repair_request(21.0, "a", 2, history[-kept:]) == (whole if is_repaired else gone)
 
 
@@ -158,7 +159,7 @@ def test_a_subscriber_in_an_outage_gets_the_history_again_if_only_the_gone_signa
     assert publisher.subscribers["a"].delivery.is_lagging
     publisher.drop_frames()
     whole = SendRepair("a", tuple(frame.data for frame in history))
-    gone = NotifySubscriber("a", PublisherSignal.GONE, 2)
+    gone = NotifySubscriber("a", TopicControlKind.GONE, 2)
     assert publisher.receive_repair_request(20.0, "a", 1, history) == (gone, whole)
     assert publisher.receive_repair_request(21.0, "a", 2, history) == (whole,)
 
@@ -182,7 +183,7 @@ def test_where_nothing_is_held_everything_is_gone(publisher: TopicPublisher) -> 
     publish(publisher, 4)
     publisher.subscribe(0.0, "a")
     assert publisher.receive_repair_request(0.0, "a", 2) == (
-        NotifySubscriber("a", PublisherSignal.GONE, 5),
+        NotifySubscriber("a", TopicControlKind.GONE, 5),
         SendRepair("a", ()),
     )
 
@@ -190,7 +191,7 @@ def test_where_nothing_is_held_everything_is_gone(publisher: TopicPublisher) -> 
 def test_a_slow_subscriber_is_reminded_and_in_the_end_not_waited_for(publisher: TopicPublisher) -> None:
     publisher.subscribe(0.0, "a")
     publish(publisher, 3)
-    tail = NotifySubscriber("a", PublisherSignal.TAIL, 4)
+    tail = NotifySubscriber("a", TopicControlKind.TAIL, 4)
     assert told(publisher, 10.0) == [
         (0.2, tail),
         (0.6, tail),
@@ -315,7 +316,7 @@ def test_a_stranger_cannot_be_ahead_of_what_is_published(publisher: TopicPublish
 
 def test_an_enlisted_subscriber_is_told_its_position_and_gets_each_frame(publisher: TopicPublisher) -> None:
     publish(publisher, 3)
-    assert publisher.enlist(0.0, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 4),)
+    assert publisher.enlist(0.0, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 4),)
     assert publisher.published(0.0, 1, b"four") == (SendRepair("a", (b"four",)),)
     publisher.subscribe(0.0, "b")
     assert publisher.published(0.0, 1, b"five") == (SendRepair("a", (b"five",)),)
@@ -327,14 +328,14 @@ def test_where_it_begins_is_said_again_with_each_reminder(publisher: TopicPublis
     publisher.enlist(0.0, "a")
     publish(publisher, 3)
     assert told(publisher, 0.5) == [
-        (0.2, NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 1)),
-        (0.2, NotifySubscriber("a", PublisherSignal.TAIL, 4)),
+        (0.2, NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 1)),
+        (0.2, NotifySubscriber("a", TopicControlKind.TAIL, 4)),
     ]
-    assert publisher.subscribe(0.5, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 1),), (
+    assert publisher.subscribe(0.5, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 1),), (
         "whatever is published since"
     )
     publisher.receive_position(0.5, "a", 3)
-    assert publisher.subscribe(0.5, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 3),)
+    assert publisher.subscribe(0.5, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 3),)
 
 
 def test_a_lagging_subscriber_does_not_get_each_frame(publisher: TopicPublisher) -> None:
@@ -348,7 +349,7 @@ def test_enlisting_a_subscriber_keeps_its_position(publisher: TopicPublisher) ->
     publisher.subscribe(0.0, "a")
     publish(publisher, 3)
     publisher.receive_position(0.0, "a", 2)
-    assert publisher.enlist(0.0, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 2),)
+    assert publisher.enlist(0.0, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 2),)
     assert publisher.published(0.0, 1, b"frame") == (), "it listens"
 
 
@@ -362,7 +363,7 @@ def test_a_topic_that_was_forgotten_continues_where_it_ended(publisher: TopicPub
     assert publisher.is_settled
     again = TopicPublisher(WINDOW, publisher.past())
     assert not again.was_published_to
-    assert again.enlist(0.0, "a") == (NotifySubscriber("a", PublisherSignal.SUBSCRIBED, 4),)
+    assert again.enlist(0.0, "a") == (NotifySubscriber("a", TopicControlKind.SUBSCRIBED, 4),)
     assert again.published(0.0, 1, b"frame") == (), "it listens still, and needs no copy of its own"
     assert again.was_published_to
 

@@ -9,14 +9,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from zmesh.messaging.protocol.frames import RETAINED_OVERHEAD_BYTES, RetainedMessage
 from zmesh.messaging.protocol.replay import (
     GIVE_UP_S,
     PAGE_BYTES,
-    RECORD_BYTES,
     ReplayMachine,
     ReplayPage,
     ReplayRequest,
-    RetainedMessage,
     RetainedStore,
 )
 
@@ -44,12 +43,12 @@ def retained(last: int, count: int, keys: Sequence[str] = ("",), **limits: int) 
 def test_the_last_of_each_key_are_kept_in_the_order_of_publishing() -> None:
     records = retained(2, 10, ["a", "b", "c"])
     assert numbers(records.page_from(1, 11)) == [5, 6, 7, 8, 9, 10]
-    assert records.size == 6 * (RECORD_BYTES + 2)
+    assert records.size == 6 * (RETAINED_OVERHEAD_BYTES + 2)
     assert records.evicted == 0
 
 
 def test_over_the_limit_of_bytes_the_oldest_go_and_are_counted() -> None:
-    records = retained(100, 20, limit_bytes=5 * (RECORD_BYTES + 1))
+    records = retained(100, 20, limit_bytes=5 * (RETAINED_OVERHEAD_BYTES + 1))
     assert numbers(records.page_from(1, 21)) == [16, 17, 18, 19, 20]
     assert records.evicted == 15
     records.add(record(21, size=2000))

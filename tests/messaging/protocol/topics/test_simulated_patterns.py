@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects.broadcast import NamedPublisherProcess, PatternSubject
-from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect, PublisherSignal, SubscriberLagging
+from zmesh.messaging.protocol.frames import TopicControlKind
+from zmesh.messaging.protocol.topic_effects import NotifySubscriber, PublisherEffect, SubscriberLagging
 from zmesh.messaging.protocol.topics import TopicPublisher
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Draw, Settings, draw_scenario, run_trial
@@ -61,12 +62,12 @@ class TellsTheBeginningOnce(TopicPublisher):
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
         effects = super().handle_timeout(now)
         return tuple(
-            e for e in effects if not (isinstance(e, NotifySubscriber) and e.signal is PublisherSignal.SUBSCRIBED)
+            e for e in effects if not (isinstance(e, NotifySubscriber) and e.signal is TopicControlKind.SUBSCRIBED)
         )
 
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         super().subscribe(now, node_id)
-        return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, self.next_record),)
+        return (NotifySubscriber(node_id, TopicControlKind.SUBSCRIBED, self.next_record),)
 
 
 class TakesItForKnown(TopicPublisher):

@@ -106,7 +106,7 @@ def test_a_buffered_frame_that_overlaps_is_dropped(started: TopicSubscriber[str]
     started.receive(1.0, 4, 1, 1, "inside")
     assert started.receive(1.0, 2, 5, 1, "two to six") == [Deliver("two to six")]
     assert started.expected == 7
-    assert started.receive_gone(1.0, 9) == [Lost(2)]
+    assert started.receive_gone(1.0, 9) == [Lost(7, 2)]
 
 
 def test_a_gap_that_lasts_50_ms_is_asked_for_and_again_after_500(started: TopicSubscriber[str]) -> None:
@@ -145,7 +145,7 @@ def test_the_tail_shows_a_gap_at_the_end(started: TopicSubscriber[str]) -> None:
 
 
 def test_messages_that_are_gone_are_counted(started: TopicSubscriber[str]) -> None:
-    assert started.receive_gone(1.0, 6) == [Lost(4)]
+    assert started.receive_gone(1.0, 6) == [Lost(2, 4)]
     assert started.expected == 6
 
 
@@ -153,9 +153,9 @@ def test_buffered_frames_are_not_lost(started: TopicSubscriber[str]) -> None:
     started.receive(1.0, 4, 2, 1, "four")
     started.receive(1.0, 8, 1, 1, "eight")
     started.receive(1.0, 10, 1, 1, "ten")
-    assert started.receive_gone(1.0, 8) == [Lost(2), Deliver("four"), Lost(2), Deliver("eight")]
+    assert started.receive_gone(1.0, 8) == [Lost(2, 2), Deliver("four"), Lost(6, 2), Deliver("eight")]
     assert started.expected == 9
-    assert started.receive_gone(1.0, 10) == [Lost(1), Deliver("ten")]
+    assert started.receive_gone(1.0, 10) == [Lost(9, 1), Deliver("ten")]
 
 
 def test_a_gone_control_message_about_received_messages_changes_nothing(started: TopicSubscriber[str]) -> None:

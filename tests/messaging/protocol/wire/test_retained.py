@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from zmesh.base.model import Encoding
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import RetainedPage, RetainedRecord, decode_retained, encode_retained
+from zmesh.messaging.protocol.frames import RetainedMessage, RetainedPage, decode_retained, encode_retained
 
 ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text() | st.binary(),
@@ -43,7 +43,7 @@ def test_a_page_that_is_cut_is_refused(length: int) -> None:
 @given(st.lists(st.tuples(st.text(max_size=5), st.binary(max_size=5)), max_size=5))
 def test_a_page_comes_back_as_it_was(said: list[tuple[str, bytes]]) -> None:
     records = [
-        RetainedRecord(40 + 2 * number, 9, 7, key, data, Encoding.BYTES, "") for number, (key, data) in enumerate(said)
+        RetainedMessage(40 + 2 * number, 9, 7, key, data, Encoding.BYTES, "") for number, (key, data) in enumerate(said)
     ]
     page = RetainedPage(PROTOCOL_VERSION, 5, 0, 40, 60, records)
     assert decode_retained(encode_retained(b"glab\0", page).removeprefix(b"rlab\0")) == page
