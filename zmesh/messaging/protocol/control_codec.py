@@ -41,13 +41,13 @@ class ControlMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The base of all control messages. Each subclass with a ``tag`` can be decoded."""
 
 
-class NodeQuery(ControlMessage):
+class NodeQuery(ControlMessage, frozen=True):
     """A request that ``NodeRpc`` sends."""
 
     request_id: WireNumber
 
 
-class QueryReply(ControlMessage):
+class QueryReply(ControlMessage, frozen=True):
     """The answer to the ``NodeQuery`` with the same ``request_id``."""
 
     request_id: WireNumber
@@ -56,7 +56,7 @@ class QueryReply(ControlMessage):
 # -- delivery and backpressure -----------------------------------------------------------------------------------------
 
 
-class AskOutcome(ControlMessage, tag=0):
+class AskOutcome(ControlMessage, frozen=True, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
     number: WireNumber
@@ -64,7 +64,7 @@ class AskOutcome(ControlMessage, tag=0):
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
-class OutcomeReport(ControlMessage, tag=1):
+class OutcomeReport(ControlMessage, frozen=True, tag=1):
     """Answers ``AskOutcome``.
 
     ``outcome`` is "handled", or the reason why the record was lost. It is "forgotten" if the node no longer knows.
@@ -77,7 +77,7 @@ class OutcomeReport(ControlMessage, tag=1):
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
-class RefusalReport(ControlMessage, tag=2):
+class RefusalReport(ControlMessage, frozen=True, tag=2):
     """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
 
     number: WireNumber
@@ -86,7 +86,7 @@ class RefusalReport(ControlMessage, tag=2):
     detail: _Detail
 
 
-class AllowanceUpdate(ControlMessage, tag=3):
+class AllowanceUpdate(ControlMessage, frozen=True, tag=3):
     """Tells a sender that the mailbox of ``agent`` is full.
 
     The sender may send ``allowance`` more messages, and must then wait. Priorities above ``priority`` are exempt. An
@@ -102,26 +102,26 @@ class AllowanceUpdate(ControlMessage, tag=3):
 StallTarget = WireAgentId | Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
 
 
-class AskStall(ControlMessage, tag=43):
+class AskStall(ControlMessage, frozen=True, tag=43):
     """Tells a node that a sender waits for a full mailbox, and asks whether that is still read."""
 
     target: StallTarget
 
 
-class StallReport(ControlMessage, tag=44):
+class StallReport(ControlMessage, frozen=True, tag=44):
     """Answers ``AskStall``. ``reason`` describes the stall, or is empty if there is none."""
 
     target: StallTarget
     reason: _Detail
 
 
-class AskMessageReport(NodeQuery, tag=4):
+class AskMessageReport(NodeQuery, frozen=True, tag=4):
     """Asks a node for the delivery status of a message."""
 
     message_id: _MessageId
 
 
-class MessageReport(QueryReply, tag=5):
+class MessageReport(QueryReply, frozen=True, tag=5):
     """Answers ``AskMessageReport`` with the message's state, and the cause if it failed.
 
     ``when_ms`` is 0 if unknown.
@@ -142,7 +142,7 @@ MAX_REFUSALS: Final = 100
 MAX_POLICIES: Final = 64
 
 
-class AskPolicy(NodeQuery, tag=6):
+class AskPolicy(NodeQuery, frozen=True, tag=6):
     """Asks a node for the policy that it enforces."""
 
     wants_history: bool = False
@@ -155,7 +155,7 @@ _Refusals = Annotated[list[tuple[WireNodeName, _Detail, WireNumber]], Meta(max_l
 _OwnRefusals = Annotated[list[tuple[_Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
 
 
-class PolicyReport(QueryReply, tag=7):
+class PolicyReport(QueryReply, frozen=True, tag=7):
     """Answers ``AskPolicy``. ``number`` is the version of the enforced policy, or 0 if there is no policy.
 
     ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
@@ -173,7 +173,7 @@ class PolicyReport(QueryReply, tag=7):
     digest: WireNumber = 0
 
 
-class RefusalsLeft(ControlMessage, tag=21):
+class RefusalsLeft(ControlMessage, frozen=True, tag=21):
     """Hands refusal counts to another node, because their node departs, or is a client that gets a new policy.
 
     The counts say how often the policy with this ``number`` has denied each action.
@@ -193,7 +193,7 @@ _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
-class AskCountersignature(NodeQuery, tag=8):
+class AskCountersignature(NodeQuery, frozen=True, tag=8):
     """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
 
     log: _LogId
@@ -201,7 +201,7 @@ class AskCountersignature(NodeQuery, tag=8):
     hash: _LogHash
 
 
-class AskCheckpoints(NodeQuery, tag=9):
+class AskCheckpoints(NodeQuery, frozen=True, tag=9):
     """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
 
     node_id: WireNodeName
@@ -210,7 +210,7 @@ class AskCheckpoints(NodeQuery, tag=9):
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
-class CheckpointReport(QueryReply, tag=10):
+class CheckpointReport(QueryReply, frozen=True, tag=10):
     """Answers ``AskCountersignature`` or ``AskCheckpoints`` with signed checkpoints of an audit log.
 
     ``proofs`` holds the checkpoints, in the format of ``zmesh/security/auditing/verify.py``. The list is empty if the
@@ -228,11 +228,11 @@ class CheckpointReport(QueryReply, tag=10):
 MAX_REPORTED: Final = 100
 
 
-class AskActivity(NodeQuery, tag=11):
+class AskActivity(NodeQuery, frozen=True, tag=11):
     """Asks a node for its statistics and problems."""
 
 
-class ActivityReport(QueryReply, tag=12):
+class ActivityReport(QueryReply, frozen=True, tag=12):
     """Answers ``AskActivity``.
 
     ``numbers`` and ``durations`` are keyed by field names of ``Statistics``.
@@ -272,25 +272,25 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_in_directory: bool = False  # Its group is a ``DurableGroup``, so publishers need not remember the agent.
 
 
-class AskMembers(ControlMessage, tag=13):
+class AskMembers(ControlMessage, frozen=True, tag=13):
     """Asks a node which groups its agents have joined, and subscribes to changes."""
 
 
-class MembersReport(ControlMessage, tag=14):
+class MembersReport(ControlMessage, frozen=True, tag=14):
     """Answers ``AskMembers``, in several parts if the list is long. Each later change is reported the same way."""
 
     members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
     is_last: bool = True
 
 
-class AskDrain(NodeQuery, tag=15):
+class AskDrain(NodeQuery, frozen=True, tag=15):
     """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false."""
 
     is_on: bool
     timeout_ms: WireNumber
 
 
-class DrainReport(QueryReply, tag=16):
+class DrainReport(QueryReply, frozen=True, tag=16):
     """Answers ``AskDrain`` when the node has drained, or the timeout has passed.
 
     ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
@@ -315,17 +315,17 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     detail: _Detail
 
 
-class AskLosses(NodeQuery, tag=17):
+class AskLosses(NodeQuery, frozen=True, tag=17):
     """Asks a node for its recent message losses."""
 
 
-class LossReport(QueryReply, tag=18):
+class LossReport(QueryReply, frozen=True, tag=18):
     """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
 
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
 
 
-class AskAudit(NodeQuery, tag=19):
+class AskAudit(NodeQuery, frozen=True, tag=19):
     """Asks a node to search its audit log."""
 
     # An entry matches if it contains all these words.
@@ -335,7 +335,7 @@ class AskAudit(NodeQuery, tag=19):
     refused: bool  # True selects only refusals and failures.
 
 
-class AuditReport(QueryReply, tag=20):
+class AuditReport(QueryReply, frozen=True, tag=20):
     """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
 
     entries: Annotated[list[bytes], Meta(max_length=1000)]
@@ -349,11 +349,11 @@ class AuditReport(QueryReply, tag=20):
 _Digest = Annotated[int, Meta(ge=0)]
 
 
-class AskRulings(NodeQuery, tag=22):
+class AskRulings(NodeQuery, frozen=True, tag=22):
     """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
 
 
-class RulingsReport(QueryReply, tag=23):
+class RulingsReport(QueryReply, frozen=True, tag=23):
     """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
 
     digest: _Digest
@@ -362,13 +362,13 @@ class RulingsReport(QueryReply, tag=23):
     cannot_store: bool = False  # The node's last attempt to store its rulings has failed.
 
 
-class AskInventory(NodeQuery, tag=24):
+class AskInventory(NodeQuery, frozen=True, tag=24):
     """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
 
     first: WireNumber
 
 
-class InventoryPage(QueryReply, tag=25):
+class InventoryPage(QueryReply, frozen=True, tag=25):
     """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
 
     entries: bytes = b""
@@ -376,14 +376,14 @@ class InventoryPage(QueryReply, tag=25):
     refusal: _Detail = ""
 
 
-class InventoryChanged(ControlMessage, tag=26):
+class InventoryChanged(ControlMessage, frozen=True, tag=26):
     """Tells other certificate issuers that the sender's inventory has changed. They then send ``AskInventory``."""
 
 
 # -- concurrency slots -------------------------------------------------------------------------------------------------
 
 
-class SlotRequest(ControlMessage, tag=27):
+class SlotRequest(ControlMessage, frozen=True, tag=27):
     """Asks ``agent`` to reserve concurrency slots for the requests of ``from_agent`` (docs/spec/14).
 
     ``from_agent`` wants ``slots`` more slots, and gives back ``unused`` slots.
@@ -396,7 +396,7 @@ class SlotRequest(ControlMessage, tag=27):
     unused: WireNumber
 
 
-class SlotGrant(ControlMessage, tag=28):
+class SlotGrant(ControlMessage, frozen=True, tag=28):
     """``agent`` has reserved a concurrency slot for the next request of ``to_agent``."""
 
     agent: WireAgentId
@@ -423,7 +423,7 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     has_leader: bool
 
 
-class AskReplicas(NodeQuery, tag=29):
+class AskReplicas(NodeQuery, frozen=True, tag=29):
     """Asks a node for the state of its Raft replicas.
 
     If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
@@ -432,7 +432,7 @@ class AskReplicas(NodeQuery, tag=29):
     recover: ReplicaState | None = None
 
 
-class ReplicaReport(QueryReply, tag=30):
+class ReplicaReport(QueryReply, frozen=True, tag=30):
     """The answer to ``AskReplicas``."""
 
     replicas: list[ReplicaState] = []
@@ -442,7 +442,7 @@ class ReplicaReport(QueryReply, tag=30):
 # -- statistics of functions and topics --------------------------------------------------------------------------------
 
 
-class AskHistory(NodeQuery, tag=31):
+class AskHistory(NodeQuery, frozen=True, tag=31):
     """A long poll for the statistics of a node's functions."""
 
     # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
@@ -452,7 +452,7 @@ class AskHistory(NodeQuery, tag=31):
     waits: bool = True  # False asks for an answer at once, even if nothing has changed.
 
 
-class HistoryReport(QueryReply, tag=32):
+class HistoryReport(QueryReply, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
     # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
@@ -466,7 +466,7 @@ _TopicName = Annotated[str, Meta(min_length=1, max_length=255)]
 _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 
 
-class AskTopics(NodeQuery, tag=33):
+class AskTopics(NodeQuery, frozen=True, tag=33):
     """Asks for a node's publishers and subscribers."""
 
     pattern: _TopicName
@@ -497,14 +497,14 @@ class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
     is_slow: bool
 
 
-class TopicsReport(QueryReply, tag=34):
+class TopicsReport(QueryReply, frozen=True, tag=34):
     """One part of the answer to ``AskTopics``."""
 
     entries: list[ReportedPublisher | ReportedSubscriber]
     is_last: bool
 
 
-class ReleaseConnection(ControlMessage, tag=35):
+class ReleaseConnection(ControlMessage, frozen=True, tag=35):
     """Tells a node that the sender has finished querying it, so that it closes its idle connection."""
 
 
@@ -559,19 +559,19 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
         return self.state >= GroupState.REPLACED
 
 
-class ShareGroups(ControlMessage, tag=36):
+class ShareGroups(ControlMessage, frozen=True, tag=36):
     """Records for the receiver's directory of durable groups."""
 
     groups: Annotated[list[DurableGroup], Meta(max_length=GROUPS_PER_PART)]
 
 
-class AskGroups(NodeQuery, tag=37):
+class AskGroups(NodeQuery, frozen=True, tag=37):
     """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
 
     follows: bool  # The receiver first shares its whole directory, and from then on each change.
 
 
-class AskBacklogs(NodeQuery, tag=38):
+class AskBacklogs(NodeQuery, frozen=True, tag=38):
     """Asks how many events in the receiver's journal wait for each durable group."""
 
 
@@ -584,7 +584,7 @@ class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
     oldest_ms: WireNumber
 
 
-class GroupsReport(QueryReply, tag=39):
+class GroupsReport(QueryReply, frozen=True, tag=39):
     """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
 
     backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
@@ -596,7 +596,7 @@ class GroupsReport(QueryReply, tag=39):
 MAX_LETTERS: Final = 1000
 
 
-class AskDeadLetters(NodeQuery, tag=40):
+class AskDeadLetters(NodeQuery, frozen=True, tag=40):
     """Asks a node to act on dead letters.
 
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
@@ -611,23 +611,23 @@ class AskDeadLetters(NodeQuery, tag=40):
 # -- shutdown ----------------------------------------------------------------------------------------------------------
 
 
-class LeaveNotice(ControlMessage, tag=41):
+class LeaveNotice(ControlMessage, frozen=True, tag=41):
     """Tells a node that this process of the sender has begun to leave the mesh."""
 
     incarnation: WireNumber
 
 
-class LeaveAnswer(ControlMessage, tag=42):
+class LeaveAnswer(ControlMessage, frozen=True, tag=42):
     """Answers ``LeaveNotice``, behind all messages for which the answering node had chosen the leaving one."""
 
 
-class ClosingNotice(ControlMessage, tag=45):
+class ClosingNotice(ControlMessage, frozen=True, tag=45):
     """Tells a sender that an agent is closing, while messages from that sender wait in its mailbox."""
 
     agent: WireAgentId
 
 
-class RecallWork(ControlMessage, tag=46):
+class RecallWork(ControlMessage, frozen=True, tag=46):
     """Asks a stopping agent for the messages from number ``first`` to below ``end``, if they have not begun."""
 
     agent: WireAgentId
@@ -644,7 +644,7 @@ class ReturnReason(enum.IntEnum):
     CANCELLED = 3  # The stop has cancelled their handler, so no other agent may get them.
 
 
-class ReturnedWork(ControlMessage, tag=47):
+class ReturnedWork(ControlMessage, frozen=True, tag=47):
     """Tells a sender that its one-way messages from number ``first`` to below ``end`` will not be handled here."""
 
     agent: WireAgentId
@@ -656,7 +656,7 @@ class ReturnedWork(ControlMessage, tag=47):
     prefix: _MessageId
 
 
-class ReturnVerdict(ControlMessage, tag=48):
+class ReturnVerdict(ControlMessage, frozen=True, tag=48):
     """Answers ``ReturnedWork``: the messages go to another agent, or else are lost."""
 
     first: WireNumber
@@ -664,7 +664,7 @@ class ReturnVerdict(ControlMessage, tag=48):
     is_moved: bool
 
 
-class AskWaiting(ControlMessage, tag=49):
+class AskWaiting(ControlMessage, frozen=True, tag=49):
     """Asks which of the sender's one-way messages with a number less than ``below`` still wait in mailboxes."""
 
     below: WireNumber
@@ -678,7 +678,7 @@ class WaitingMessages(msgspec.Struct, array_like=True, gc=False):
     count: WireNumber
 
 
-class WaitingReport(ControlMessage, tag=50):
+class WaitingReport(ControlMessage, frozen=True, tag=50):
     """Answers ``AskWaiting``. It omits the agents for which nothing waits."""
 
     below: WireNumber
