@@ -187,7 +187,7 @@ async def test_a_failed_call_affects_no_other_and_all_credit_returns(mesh):
     assert kinds == [int, zmesh.InvalidArguments, int, zmesh.HandlerFailed, int, int]
     state = link_of(b, "a").inbound.state
     assert state.consumed_bytes == state.received_bytes
-    assert node_of(b).plane.mailboxes.in_flight.by_window == {}
+    assert node_of(b).plane.mailboxes.handlers.in_flight.by_window == {}
 
 
 @simulated

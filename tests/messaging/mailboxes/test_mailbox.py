@@ -49,7 +49,7 @@ class Bench:
             runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock, runtime.timers)
         )
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
-        self.buffered_bytes = mailboxes.buffered_bytes
+        self.buffered_bytes = mailboxes.handlers.buffered_bytes
         self.mailboxes, self.watched = mailboxes, runtime.losses.watched
         self.starter = mailboxes.handlers.starter
         self.mailbox = mailboxes.open(AGENT, None if is_read else self.handle, concurrency, limit, overflow)

@@ -53,21 +53,25 @@ class Backlog:
     def __init__(
         self,
         agent_id: int,
-        limits: MailboxLimits,
+        limit: int,
+        overflow: Overflow,
+        buffered_bytes: BufferedBytes,
         failures: FailureReporter,
         waiting: WaitingBatches,
     ) -> None:
         self._agent_id = agent_id
         # This index finds a batch by its message numbers, in all backlogs of the node. It must follow ``batches``.
         self._node_index = waiting
-        self._overflow = limits.overflow
-        self._buffered_bytes = limits.buffered_bytes
+        self._overflow = overflow
+        self.drops = overflow is not BLOCK
+        self._buffered_bytes = buffered_bytes
         self._reporter = failures
         # Only this class modifies the queue. Hot paths read its length directly, which saves a call.
         self.batches: PriorityQueue[Batch] = PriorityQueue()
-        self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
-        self._limit = limits.limit
-        self._limit_bytes = limits.limit_bytes
+        self._limit = limit
+        # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
+        self._limit_bytes = buffered_bytes.window_bytes // 4
+        self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limit, self._limit_bytes)
         self.held_senders = self._pressure.held
         self.on_ready: Callable[[], None] | None = None
 
@@ -122,7 +126,7 @@ class Backlog:
 
         # Buffer the batch if other agents need its credit. They do if it came over a link, whose window they all share,
         # or if its sender is paused for this agent.
-        if batch.uses_link_credit or (source is not None and self._pressure.is_held(source)):
+        if batch.uses_link_credit or source in self.held_senders:
             buffer_room = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes)
             batch.is_buffered = buffer_room > 0
         return 0 if batch.is_buffered else batch.left
@@ -271,8 +275,7 @@ class Backlog:
         messages are the exception, and are judged message by message.
         """
         for batch in [batch for batch in self.batches if not batch.is_durable]:
-            messages = list(batch.messages)
-            batch.messages = iter(messages)
+            messages = batch.peek()
             if messages and messages[0].retained:
                 self._refuse_retained(batch, messages, refusal_of)
             elif messages and (reason := refusal_of(messages[0])):
@@ -374,20 +377,6 @@ def _exempt_from_credit(batch: Batch) -> None:
     batch.credit_window = UNMETERED
     batch.is_buffered = False
     batch.uses_link_credit = False
-
-
-class MailboxLimits:
-    """How much a mailbox may hold, and what happens to messages beyond that."""
-
-    __slots__ = ("buffered_bytes", "in_flight", "limit", "limit_bytes", "overflow")
-
-    def __init__(self, limit: int, overflow: Overflow, buffered_bytes: BufferedBytes, in_flight: BufferedBytes) -> None:
-        self.limit = limit
-        self.overflow = overflow
-        self.buffered_bytes = buffered_bytes
-        self.in_flight = in_flight
-        # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
-        self.limit_bytes = buffered_bytes.window_bytes // 4
 
 
 class BufferedBytes:

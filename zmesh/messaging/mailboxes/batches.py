@@ -134,6 +134,12 @@ class Batch(msgspec.Struct, eq=False, gc=False):
             self.messages = iter(remaining[count:])
         return dropped
 
+    def peek(self) -> list[ReceivedMessage]:
+        """Return the messages that are left, without consuming them."""
+        remaining = list(self.messages)
+        self.messages = iter(remaining)
+        return remaining
+
     def count_left(self) -> int:
         """Update and return ``left``, without consuming the messages."""
         if type(self.messages) is not LIST_ITERATOR:
@@ -181,6 +187,10 @@ class WaitingBatches:
         del batches[index]
         if not batches:
             del self._by_origin[batch.origin]
+
+    def find(self, origin: Origin, number: int) -> Batch | None:
+        """The batch in which a message waits, if there is one."""
+        return next((batch for batch, _ in self.among(origin, range(number, number + 1))), None)
 
     def among(self, origin: Origin, numbers: range) -> Iterator[tuple[Batch, range]]:
         """Yield ``(batch, waiting)`` for each batch in which some of ``numbers`` wait. ``waiting`` is their range."""

@@ -6,7 +6,7 @@ import sys
 from typing import Protocol
 
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.backlog import Backlog
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
 from zmesh.messaging.mailboxes.handlers import RunningHandler
 from zmesh.messaging.mailboxes.running import RunningHandlers
@@ -31,7 +31,6 @@ class HandlerCalls:
         self,
         agent_id: int,
         concurrency: int,
-        limits: MailboxLimits,
         backlog: Backlog,
         schedule: StartSchedule,
         handlers: RunningHandlers,
@@ -56,11 +55,11 @@ class HandlerCalls:
         self.is_multiplexed = False
         # While a handler is suspended, the size of its message is counted in one of four places. Normally, that is the
         # node-wide ``_running_buffer``, and the sender gets its credit back early.
-        self._running_buffer = limits.in_flight
+        self._running_buffer = handlers.in_flight
         self.link_credit_bytes = 0  # A peer's message keeps its credit, because that buffer is full.
         self.unmetered_bytes = 0  # The message is exempt from flow control.
         self.running_bytes = 0  # A local or published message keeps its credit.
-        self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
+        self._max_unmetered_bytes = handlers.in_flight.window_bytes
 
     def track(self, batch: Batch, call: RunningHandler) -> int:
         """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.

@@ -33,17 +33,16 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.process.lock_context import context_without_locks
 from zmesh.base.public import exported_from
-from zmesh.base.statistics import Counters
 from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
 from zmesh.messaging.job_work import JobWork
-from zmesh.messaging.losses import CANCELLED_AT_STOP, DROPPED_AT_STOP, Losses, way_back
+from zmesh.messaging.losses import CANCELLED_AT_STOP, DROPPED_AT_STOP, way_back
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, RefusalReport, ReturnReason
 from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.tracing import Tracing
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_encoding
 
 logger = logging.getLogger("zmesh.handlers")
@@ -599,19 +598,17 @@ async def _wait_for_credit(stream_state: StreamState) -> None:
 
 def _items_of(result: Any) -> Any:
     """The result as an async iterator that can be closed."""
+    if is_streamed(result) and hasattr(result, "aclose"):
+        return result
+    return _as_generator(result)
+
+
+async def _as_generator(result: Any) -> AsyncIterator[object]:
     if is_streamed(result):
-        return result if hasattr(result, "aclose") else _as_generator(result)
-    return _yield_unless_none(result)
-
-
-async def _yield_unless_none(result: object) -> AsyncIterator[object]:
-    if result is not None:
+        async for item in result:
+            yield item
+    elif result is not None:
         yield result
-
-
-async def _as_generator(result: AsyncIterator[object]) -> AsyncIterator[object]:
-    async for item in result:
-        yield item
 
 
 def _checked_item(item: object, max_bytes: int) -> bytes:
@@ -665,25 +662,15 @@ class AgentFailures:
 class FailureReporter:
     """Reports one agent's failed and dropped messages: in the statistics, in the loss log, and to their requesters."""
 
-    def __init__(
-        self,
-        agent_id: int,
-        answers: ResponseSender,
-        statistics: Counters,
-        losses: Losses,
-        tracing: Tracing,
-        failures: AgentFailures,
-        *,
-        handler: Handler | None,
-    ) -> None:
+    def __init__(self, agent_id: int, handler: Handler | None, answers: ResponseSender, runtime: NodeRuntime) -> None:
         self._agent_id = agent_id
         self._handler = handler
         self._is_resumable = is_resumable(handler)
-        self.failures = failures
+        self.failures = AgentFailures(runtime.clock, runtime.losses.wall_ms)
         self._answers = answers
-        self._statistics = statistics
-        self._losses = losses
-        self._tracing = tracing
+        self._statistics = runtime.statistics
+        self._losses = runtime.losses
+        self._tracing = runtime.tracing
         # If the agent is closed, the events from this ``Batch.position`` on are dropped without a warning.
         self.unsubscribed_at = 0 if handler is None else inf
 

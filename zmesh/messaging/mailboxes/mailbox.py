@@ -11,9 +11,9 @@ from typing import Final
 
 from zmesh.base.model import Overflow
 from zmesh.base.process.timers import TimerGroup
-from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.backlog import Backlog
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
-from zmesh.messaging.mailboxes.handlers import AgentFailures, FailureReporter, Handler, ResponseSender, handler_name
+from zmesh.messaging.mailboxes.handlers import FailureReporter, Handler, ResponseSender, handler_name
 from zmesh.messaging.mailboxes.overfill import Overfill
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.mailboxes.runner import HandlerRunner
@@ -42,24 +42,23 @@ class Mailbox:
         agent_id: int,
         handler: Handler | None,
         concurrency: int,
-        limits: MailboxLimits,
+        limit: int,
+        overflow: Overflow,
         runtime: NodeRuntime,
         handlers: RunningHandlers,
-        *,
-        takes_views: bool = False,
+        takes_views: bool,
     ) -> None:
         self.agent_id = agent_id
         self.takes_views = takes_views  # The agent receives large payloads as memoryviews, which saves a copy.
         self.clock = runtime.clock
         self._timers = runtime.timers
-        statistics = self._statistics = runtime.statistics
-        losses = runtime.losses
-        self._awaited_outcomes = losses.watched
+        self._statistics = runtime.statistics
+        self._awaited_outcomes = runtime.losses.watched
         self.delivered = 0
         self.closed = False
         # If true, a full mailbox drops messages instead of making senders wait. Publishers and local senders need no
         # credit to send to such a mailbox.
-        self.drops = limits.overflow is not Overflow.BLOCK
+        self.drops = overflow is not Overflow.BLOCK
 
         # This is true while the agent is told of a gap that lies before its waiting messages, instead of after them.
         self.is_gap_ahead = False
@@ -75,30 +74,17 @@ class Mailbox:
         self.is_handing_over = False
 
         answers = ResponseSender(agent_id, self._load, runtime.max_message_bytes)
-        self.failures = AgentFailures(self.clock, losses.wall_ms)
-        reporter = FailureReporter(
-            agent_id, answers, statistics, losses, runtime.tracing, self.failures, handler=handler
-        )
-        self._reporter = reporter
-        self.backlog: Backlog = Backlog(agent_id, limits, reporter, handlers.waiting)
+        reporter = self._reporter = FailureReporter(agent_id, handler, answers, runtime)
+        self.failures = reporter.failures
+        self.backlog: Backlog = Backlog(agent_id, limit, overflow, handlers.buffered_bytes, reporter, handlers.waiting)
         self._batches = self.backlog.batches
         self.overfill = Overfill(self.backlog, runtime.window_bytes)
         self.turns = Turns(handlers.turn_scheduler, self._batches, self._take_turn)
         self.runner = HandlerRunner(
-            agent_id, handler, concurrency, limits, runtime, handlers, self.backlog, self.turns, answers, reporter
+            agent_id, handler, concurrency, runtime, handlers, self.backlog, self.turns, answers, reporter
         )
         self.calls = self.runner.calls
-        self.reader = BacklogReader(
-            agent_id,
-            self.backlog,
-            answers,
-            reporter,
-            statistics,
-            losses,
-            handlers.turn_scheduler,
-            self.turns,
-            has_handler=handler is not None,
-        )
+        self.reader = BacklogReader(agent_id, runtime, self.backlog, self.turns, answers, reporter, self.has_handler)
 
     @property
     def has_handler(self) -> bool:
@@ -285,9 +271,7 @@ class Mailbox:
             return
         self.end_prefetch()
         for batch in [queued for queued in self.backlog if queued.origin is origin and queued.end > first]:
-            # Looking at the messages consumes their iterator, so replace it.
-            remaining = list(batch.messages)
-            batch.messages = iter(remaining)
+            remaining = batch.peek()
             if remaining and remaining[0]._group is not None:
                 messages = self.backlog.take_last(batch, min(batch.left, batch.end - first))
                 self._awaited_outcomes.lost(messages, LossCause.OVERFLOW, "its member was stalled")

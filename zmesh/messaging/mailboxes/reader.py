@@ -16,8 +16,6 @@ from typing import Any, Final
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import AgentMessage
-from zmesh.base.statistics import Counters
-from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.backlog import Backlog
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import (
@@ -29,9 +27,10 @@ from zmesh.messaging.mailboxes.handlers import (
     describe_expected,
     for_log,
 )
-from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns, TurnScheduler
+from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.protocol.durable.effects import UNDECODABLE
+from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.handlers")
 MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the oldest is forgotten.
@@ -48,25 +47,22 @@ class BacklogReader:
     def __init__(
         self,
         agent_id: int,
+        runtime: NodeRuntime,
         backlog: Backlog,
+        turns: Turns,
         answers: ResponseSender,
         reporter: FailureReporter,
-        statistics: Counters,
-        losses: Losses,
-        scheduler: TurnScheduler,
-        turns: Turns,
-        *,
         has_handler: bool,
     ) -> None:
         self._agent_id = agent_id
         self._backlog = backlog
         self._answers = answers
         self._reporter = reporter
-        self._statistics = statistics
+        self._statistics = runtime.statistics
         # The senders of these messages want to be told when they have been handled.
-        self._watched = losses.watched
-        self._scheduler = scheduler
-        self._clock = scheduler.clock
+        self._watched = runtime.losses.watched
+        self._scheduler = turns.scheduler
+        self._clock = runtime.clock
         self._turns = turns
         self.is_in_turn = False
         # A reader has given up waiting for its turn. It polls with a timeout, which every later turn could exceed too.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.running import RunningHandlers
 from zmesh.messaging.outbox import Outbox, StreamState
@@ -25,7 +24,7 @@ class RequestControl:
 
     The ``outbox`` that carries replies to a peer also identifies that peer. A request is identified by
     ``outbox.origin`` and its record number. ``handlers.find`` looks it up among the running handlers,
-    ``handlers.waiting.among`` among the batches in the backlogs, and ``mailbox.reader.unanswered`` has the rest.
+    ``handlers.waiting.find`` among the batches in the backlogs, and ``mailbox.reader.unanswered`` has the rest.
     """
 
     def __init__(self, mailboxes: Mapping[int, Mailbox], handlers: RunningHandlers) -> None:
@@ -82,12 +81,9 @@ class RequestControl:
 
     def _cancel_waiting(self, mailbox: Mailbox, outbox: Outbox, numbers: dict[int, None]) -> None:
         """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
-        batches: dict[Batch, None] = {}
-        for number in numbers:
-            for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
-                batches[batch] = None
+        batches = dict.fromkeys(self._handlers.waiting.find(outbox.origin, number) for number in numbers)
         for batch in batches:
-            if batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
+            if batch is not None and batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
                 cancelled_count = batch.cancel(numbers)
                 # A request that is cancelled near its deadline counts as a timeout.
                 mailbox.failures.count_abandoned(batch.deadline, cancelled_count)
@@ -96,12 +92,8 @@ class RequestControl:
 
     def _is_one_way(self, outbox: Outbox, number: int) -> bool:
         """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
-        if (call := self._handlers.find(outbox.origin, number)) is not None:
-            return call.reply_to is None
-        return any(
-            batch.reply_to is None
-            for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1))
-        )
+        found = self._handlers.find(outbox.origin, number) or self._handlers.waiting.find(outbox.origin, number)
+        return found is not None and found.reply_to is None
 
     def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
         """Return the stream state of an unanswered request, or None if there is no such request."""
@@ -111,9 +103,9 @@ class RequestControl:
         mailbox = self._mailboxes.get(to_agent)
         if mailbox is None:
             return None
-        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
-            if batch.reply_to is outbox and batch.agent_id == to_agent:
-                return batch.stream_state_of(number)
+        batch = self._handlers.waiting.find(outbox.origin, number)
+        if batch is not None and batch.reply_to is outbox and batch.agent_id == to_agent:
+            return batch.stream_state_of(number)
         return mailbox.reader.unanswered.stream_state_of(outbox, number)
 
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:

@@ -16,9 +16,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from zmesh.base.model import Overflow
 from zmesh.messaging.job_work import JobWork
-from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.backlog import Backlog
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.calls import HandlerCalls
 from zmesh.messaging.mailboxes.deferred import DeferredRequests
@@ -60,7 +59,6 @@ class HandlerRunner:
         agent_id: int,
         handler: Handler | None,
         concurrency: int,
-        limits: MailboxLimits,
         runtime: NodeRuntime,
         handlers: RunningHandlers,
         backlog: Backlog,
@@ -71,7 +69,6 @@ class HandlerRunner:
         self._agent_id = agent_id
         self.handler = handler
         self.always_awaitable = is_coroutine_function(handler)
-        self._drops = limits.overflow is not Overflow.BLOCK
         self._runtime = runtime
         self.clock = runtime.clock
         self._tracing = runtime.tracing
@@ -88,7 +85,7 @@ class HandlerRunner:
         self._is_closed = False
 
         self.schedule = StartSchedule(starter, self.clock, self.start_backlog)
-        self.calls = HandlerCalls(agent_id, concurrency, limits, backlog, self.schedule, handlers, runtime.losses)
+        self.calls = HandlerCalls(agent_id, concurrency, backlog, self.schedule, handlers, runtime.losses)
         self.outcomes = HandlerOutcomes(agent_id, handler, starter, self.calls, reporter, runtime.statistics)
         self.task_reuse = TaskReuse(
             handler, runtime, starter, self._context, backlog, turns, self.schedule, self.calls, self.outcomes
@@ -199,7 +196,7 @@ class HandlerRunner:
 
         Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
         """
-        if self._drops:
+        if self._backlog.drops:
             return False
         self.schedule.postpone()
         return True

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from zmesh.base.process.timers import TimerGroup, Timers
+from zmesh.base.process.timers import TimerGroup
+from zmesh.messaging.mailboxes.backlog import BufferedBytes
 from zmesh.messaging.mailboxes.batches import WaitingBatches
 from zmesh.messaging.mailboxes.handlers import (
     DeferredReply,
@@ -26,6 +27,7 @@ from zmesh.messaging.mailboxes.handlers import (
 )
 from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
+from zmesh.messaging.runtime import NodeRuntime
 
 
 class RunningHandlers:
@@ -35,13 +37,15 @@ class RunningHandlers:
     or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
     """
 
-    def __init__(
-        self, starter: EagerStarter, turn_scheduler: TurnScheduler, clock: Callable[[], float], timers: Timers
-    ) -> None:
-        self.starter = starter  # It calls the handlers, and owns their tasks.
-        self.turn_scheduler = turn_scheduler
-        self.timers = timers
-        self.clock = clock
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self.starter = EagerStarter(runtime.loop)  # It calls the handlers, and owns their tasks.
+        self.turn_scheduler = TurnScheduler(runtime.loop, runtime.clock, runtime.statistics, runtime.socket_waits)
+        self.timers = runtime.timers
+        self.clock = runtime.clock
+        # These limit the messages that no longer use their sender's credit. ``buffered_bytes`` counts those that wait
+        # in a mailbox, and ``in_flight`` those whose handlers are suspended.
+        self.buffered_bytes = BufferedBytes(runtime.window_bytes)
+        self.in_flight = BufferedBytes(runtime.window_bytes)
         self.waiting = WaitingBatches()  # These messages are queued in mailboxes, and have no handler yet.
         # The handler of this agent was called last. It may be running now, without having suspended.
         self.last_started_agent: int | None = None

@@ -222,7 +222,7 @@ class HandlerStop:
         if not batch.left:
             return
         mailbox = agent.mailbox
-        origin = _peek(batch)._origin
+        origin = batch.peek()[0]._origin
         is_local = origin is not None and origin.node_id == self._node_id
         if is_local and self._accept_follow_up(agent, batch):
             agent.first_late.pop(origin, None)
@@ -262,12 +262,5 @@ def _may_be_needed(mailbox: Mailbox, batch: Batch) -> bool:
 
 
 def _mark_late(agent: _StoppingAgent, batch: Batch) -> None:
-    message = _peek(batch)
+    message = batch.peek()[0]
     agent.first_late.setdefault(message._origin, message._number)
-
-
-def _peek(batch: Batch) -> ReceivedMessage:
-    """Return the next message of a batch, without taking it."""
-    messages = list(batch.messages)
-    batch.messages = iter(messages)
-    return messages[0]

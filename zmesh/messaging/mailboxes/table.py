@@ -12,17 +12,14 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Overflow
 from zmesh.base.process.timers import TimerGroup
-from zmesh.messaging.mailboxes.backlog import BufferedBytes, MailboxLimits
 from zmesh.messaging.mailboxes.handlers import (
     OWNER,
-    EagerStarter,
     Handler,
     HandlerOwner,
 )
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.request_control import RequestControl
 from zmesh.messaging.mailboxes.running import RunningHandlers
-from zmesh.messaging.mailboxes.turns import TurnScheduler
 from zmesh.messaging.outbox import Origin, ReceivedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.enforcer import RefusalCause, explain_refused_message
@@ -52,12 +49,7 @@ class Mailboxes(dict[int, Mailbox]):
     def __init__(self, runtime: NodeRuntime) -> None:
         super().__init__()
         self._runtime = runtime
-        # These limit the messages that no longer use their sender's credit. ``buffered_bytes`` counts those that wait
-        # in a mailbox, and ``in_flight`` those whose handlers are suspended.
-        self.buffered_bytes = BufferedBytes(runtime.window_bytes)
-        self.in_flight = BufferedBytes(runtime.window_bytes)
-        turn_scheduler = TurnScheduler(runtime.loop, runtime.clock, runtime.statistics, runtime.socket_waits)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), turn_scheduler, runtime.clock, runtime.timers)
+        self.handlers = RunningHandlers(runtime)
         self.request_control = RequestControl(self, self.handlers)
         self._latest_policy_pass: _PolicyPass | None = None
         self._sweep_at = 0.0
@@ -76,8 +68,7 @@ class Mailboxes(dict[int, Mailbox]):
         takes_views: bool = False,
     ) -> Mailbox:
         self._runtime.timers.wake()
-        limits = MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight)
-        mailbox = Mailbox(agent_id, handler, concurrency, limits, self._runtime, self.handlers, takes_views=takes_views)
+        mailbox = Mailbox(agent_id, handler, concurrency, limit, overflow, self._runtime, self.handlers, takes_views)
         self[agent_id] = mailbox
         return mailbox
 
@@ -123,8 +114,7 @@ class Mailboxes(dict[int, Mailbox]):
         last_started = self.handlers.last_started_agent
         if last_started is not None and last_started in self and self[last_started].is_starting(origin, number):
             return f"next in line for the handler of agent {last_started}"
-        # At most one waiting batch contains the message.
-        for batch, _ in self.handlers.waiting.among(origin, range(number, number + 1)):
+        if (batch := self.handlers.waiting.find(origin, number)) is not None:
             queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left
             return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
         return ""

@@ -140,7 +140,7 @@ class Turns:
     """
 
     def __init__(self, scheduler: TurnScheduler, queue: PriorityQueue[Batch], on_turn: Callable[[], None]) -> None:
-        self._scheduler = scheduler
+        self.scheduler = scheduler
         self._clock = scheduler.clock
         self._queue = queue
         self._on_turn = on_turn
@@ -161,14 +161,14 @@ class Turns:
 
     def check(self) -> bool:
         """Hold the mailbox if the call that has just returned or suspended was slow. Returns whether it has."""
-        now = self._scheduler.record_progress()
+        now = self.scheduler.record_progress()
         elapsed_s = now - self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
         sent_below = self.sent_below
-        self.sent_below = self._scheduler.local.next_record
+        self.sent_below = self.scheduler.local.next_record
         if elapsed_s < 2 * CHECK_INTERVAL_S:
             return False
-        self._scheduler.local.charge_wait(sent_below, elapsed_s)
+        self.scheduler.local.charge_wait(sent_below, elapsed_s)
         if elapsed_s >= BLOCKING_S:
             self.is_blocking = self._has_blocked
             self._has_blocked = True
@@ -179,8 +179,8 @@ class Turns:
         self.calls_to_watch = RECENT_CALLS
         if is_isolated and elapsed_s < MAX_OVERLOOKED_S and not self._is_in_later_step:
             return False
-        self._scheduler.record_stall(elapsed_s)
-        self._scheduler.read_sockets(elapsed_s)
+        self.scheduler.record_stall(elapsed_s)
+        self.scheduler.read_sockets(elapsed_s)
         self._wait_for_turn()
         return True
 
@@ -188,7 +188,7 @@ class Turns:
         """Like ``check``, for a call that has suspended earlier. Unless its step was timed, it may only have waited."""
         if self._is_in_later_step:
             return self.check()
-        now = self._scheduler.record_progress()
+        now = self.scheduler.record_progress()
         is_late = now > self.check_at + CHECK_INTERVAL_S
         self.check_at = now + CHECK_INTERVAL_S
         return is_late
@@ -196,14 +196,14 @@ class Turns:
     def check_uncertain(self) -> None:
         """Hold the mailbox briefly if a call was slow that may only have waited, unless the sockets get read anyway."""
         elapsed_s = self._clock() - self.check_at
-        if self.may_have_blocked() and not self._scheduler.waiting:
-            self._scheduler.read_sockets(min(UNCERTAIN_READ_SHARE * elapsed_s, MAX_UNCERTAIN_READ_S))
+        if self.may_have_blocked() and not self.scheduler.waiting:
+            self.scheduler.read_sockets(min(UNCERTAIN_READ_SHARE * elapsed_s, MAX_UNCERTAIN_READ_S))
             self._wait_for_turn()
 
     def run_step(self, send: Callable[[None], Any], value: None) -> Any:
         """Resume a suspended handler with its coroutine's ``send``, and time that step."""
         self.check_at = self._clock() + CHECK_INTERVAL_S
-        self.sent_below = self._scheduler.local.next_record
+        self.sent_below = self.scheduler.local.next_record
         self._is_in_later_step = True
         try:
             return send(value)
@@ -239,13 +239,13 @@ class Turns:
             self.count_calls(1)
             if self.calls_to_watch:
                 self.is_held = True
-                self._gap_timer = self._scheduler.loop.call_later(self._start_gap_s, self._wait_for_turn)
+                self._gap_timer = self.scheduler.loop.call_later(self._start_gap_s, self._wait_for_turn)
             if not self.is_blocking:
                 self._start_gap_s = 0.0
 
     def must_wait(self) -> bool:
         """Whether a handler that was slow recently must wait. It may not overtake the node's other slow handlers."""
-        if self._scheduler.waiting and not self.is_held:
+        if self.scheduler.waiting and not self.is_held:
             self._wait_for_turn()
         return self.is_held
 
@@ -254,7 +254,7 @@ class Turns:
             self._gap_timer.cancel()
             self._gap_timer = None
         self.is_held = True
-        self._scheduler.add(self)
+        self.scheduler.add(self)
 
     def urgency(self) -> int:
         """The highest priority among the waiting messages."""
@@ -262,7 +262,7 @@ class Turns:
 
     def prioritize(self, priority: int) -> None:
         """Call this after adding messages to the backlog of a held mailbox."""
-        self._scheduler.prioritize(self, priority)
+        self.scheduler.prioritize(self, priority)
 
     def begin(self) -> None:
         self.is_held = False

@@ -134,17 +134,19 @@ class PriorityQueue(Generic[T]):
         return items
 
 
-class Ticketed(Protocol):
-    """An item with a ticket number, which shows the order of arrival."""
+class Waiting(Protocol):
+    """A waiting sender. Its ticket number shows the order of arrival."""
 
-    @property
-    def ticket(self) -> int: ...
+    ticket: int
+
+    def is_over(self) -> bool:
+        """Whether the sender has stopped waiting, for whatever reason."""
 
 
-W = TypeVar("W", bound=Ticketed)
+Waiter = TypeVar("Waiter", bound=Waiting)
 
 
-class TicketQueue(PriorityQueue[W]):
+class TicketQueue(PriorityQueue[Waiter]):
     """A priority queue that orders each priority by ticket, so that an item that is put back regains its position."""
 
     __slots__ = ("_contested_rounds",)
@@ -172,7 +174,7 @@ class TicketQueue(PriorityQueue[W]):
             return highest
         return lower[promotions % len(lower)]
 
-    def put(self, priority: int, item: W) -> None:
+    def put(self, priority: int, item: Waiter) -> None:
         """Insert an item before all of its priority that have later tickets."""
         queue = self._queues[priority]
         index = len(queue)
@@ -180,16 +182,6 @@ class TicketQueue(PriorityQueue[W]):
             index = bisect_right(queue, item.ticket, key=lambda other: other.ticket)
         queue.insert(index, item)
         self.length += 1
-
-
-class Waiting(Protocol):
-    """A waiting sender."""
-
-    def is_over(self) -> bool:
-        """Whether the sender has stopped waiting, for whatever reason."""
-
-
-Waiter = TypeVar("Waiter", bound=Waiting)
 
 
 class FullMailbox(Generic[Waiter]):
@@ -320,10 +312,6 @@ class MailboxBackpressure(Generic[S]):
     @property
     def is_full(self) -> bool:
         return self.queued >= self._limit or self.queued_bytes >= self._limit_bytes
-
-    def is_held(self, source: S) -> bool:
-        """Whether the source has been told to wait, and not been released since."""
-        return source in self.held
 
     def arrived(
         self, source: S | None, count: int, size: int, priority: int = NORMAL, *, is_crowded: bool = False

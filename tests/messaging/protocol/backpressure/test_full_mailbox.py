@@ -197,10 +197,10 @@ def test_urgent_messages_are_held_only_where_they_fill_the_mailbox_themselves() 
     assert pressure.departed(23, 23) == []
     assert pressure.departed(1, 1) == [SenderAllowance("a", 1, 4)]
     assert pressure.departed(4, 4) == [SenderAllowance("a", 1, 4)]
-    assert pressure.is_held("a")
+    assert "a" in pressure.held
     assert pressure.arrived("a", 1, 1) == []
     assert pressure.departed(1, 1) == [SenderAllowance("a", 3, None)], "it has not used half of its share"
-    assert not pressure.is_held("a")
+    assert "a" not in pressure.held
 
 
 def test_bytes_fill_a_mailbox_as_well() -> None:
@@ -241,7 +241,7 @@ def test_who_is_held_is_told_more_where_its_messages_do_not_wait() -> None:
         pressure.arrived("a", 1, 1)
     updates = [update for _ in range(4) for update in pressure.departed(1, 1)]
     left = sum(update.allowance or 0 for update in updates)
-    assert pressure.is_held("a")
+    assert "a" in pressure.held
     for _ in range(20):
         assert left > 0, "it would wait for ever"
         left -= 1
