@@ -19,6 +19,7 @@ from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import OpenRequests
+from zmesh.messaging.protocol.control_codec import ReturnedWork, ReturnVerdict
 from zmesh.messaging.runtime import NodeRuntime
 
 AGENT = 7
@@ -47,6 +48,10 @@ class Bench:
         mailboxes = Mailboxes(runtime)
         dispatcher = RecordDispatcher(
             runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock, runtime.timers)
+        )
+        # No other agent takes the messages of a closed one.
+        dispatcher.register_control(
+            ReturnedWork, lambda outbox, work: outbox.send_control(ReturnVerdict(work.first, work.end, is_moved=False))
         )
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
         self.buffered_bytes = mailboxes.handlers.buffered_bytes
