@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from zmesh.messaging.protocol.topic_subscriber import Deliver as DeliverInOrder
-from zmesh.messaging.protocol.topic_subscriber import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
+from zmesh.messaging.protocol.topic_subscriber import Lost, SubscriberEffect, TopicSubscriber
 from zmesh.patterns.gap_detection.messages import (
     HEADER,
     HEARTBEAT,
@@ -440,7 +440,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 translated.append(DeliverItem(effect.frame))
             elif isinstance(effect, Lost):
                 translated.append(DeliverItem(Missed(topic, effect.count)))
-            elif isinstance(effect, ReportPosition) and effect.repair:
+            elif effect.repair:
                 translated.append(self._query(REPAIR, effect.position, topic))
         self._schedule_tracker(topic)
         return translated
