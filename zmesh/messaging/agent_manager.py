@@ -95,7 +95,7 @@ class AgentManager:
 
         # Create the components that all agents share: for load balancing, requests, groups and health checks.
         loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
-        self.router = Router(runtime, plane.links, registry, self.local, loads, plane.mailboxes)
+        self.router = Router(runtime, plane.links, registry, self.local, loads)
         self.slot_requester = SlotRequester(plane, registry, self.router)
         self.slot_server = SlotServer(plane)
         self.requests = plane.requests
@@ -235,10 +235,10 @@ class AgentManager:
         """Give up an agent's capabilities, and wait for its handlers. Does not suspend if the agent is idle."""
         task = asyncio.current_task()
         limits = INTERRUPTED_STOP if task is not None and task.cancelling() else NORMAL_STOP
+        announce_closing(mailbox)
         stop = HandlerStop(self._runtime, self._mailboxes, limits, self._grace_period_s, only=mailbox)
         if not stop.is_waiting:
             return
-        announce_closing(mailbox)
         self.health.set_leaving(mailbox.agent_id, is_on=True)
         self.agents.by_id[mailbox.agent_id].metadata[CLOSING_KEY] = ""
         self.durable.serve(mailbox.agent_id, is_present=False)

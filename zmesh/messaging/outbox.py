@@ -55,7 +55,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace
 from zmesh.messaging.validation import SendOptions
-from zmesh.messaging.waiters import SendQueue, WaitingSender
+from zmesh.messaging.waiters import SendQueue, WaitingSender, wake_all
 
 # A label is the message id and the time (ms since the epoch) that a user gave a message.
 Label = tuple[str, int]
@@ -100,7 +100,7 @@ class Route(Struct, eq=False):
     encoding: Encoding = BYTES
     is_job_work: bool = False
     options: SendOptions | None = None  # The route of an agent's messages was made from these options.
-    capability: Capability | None = None  # The messages were sent to this, and ``to_agent`` was chosen for it.
+    capability: Capability | None = None  # The records were sent to this, and ``to_agent`` was chosen for it.
     # While the route has an open record group, senders append to this list of it.
     payloads: list[bytes] | None = None
 
@@ -369,6 +369,12 @@ class Outbox(SendQueue):
         if label is not None:
             return self.append_labelled(route, payload, label)
         return self.append(route, payload)
+
+    def pass_turn(self, to_agent: int) -> None:
+        """Let the next senders use the room for which one has waited, because its message goes elsewhere."""
+        if to_agent in self.full_mailboxes:
+            wake_all(self.full_mailboxes[to_agent].give_back())
+        self.wake_waiters(self.budget)
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
         """Like ``append``, for a message with an id and a timestamp that the caller chose.
@@ -663,11 +669,6 @@ class Outbox(SendQueue):
 
     # -- keeping messages to capabilities ------------------------------------------------------------------------------
 
-    @property
-    def has_kept_work(self) -> bool:
-        """Whether messages to a capability are kept, or will be once the open record group ends."""
-        return bool(self.kept.by_agent) or (self._open_route is not None and self._open_route.capability is not None)
-
     def _keep_open_run(self, route: Route) -> None:
         """Keep the messages that were appended since ``route`` was opened. They are the last of the record group."""
         count = self.next_record - self._route_opened_at
@@ -678,7 +679,9 @@ class Outbox(SendQueue):
     def keep(
         self, route: Route, payloads: list[bytes], ids: list[str] | None = None, timestamps: list[int] | None = None
     ) -> None:
-        """Keep the latest records, which are messages to a capability. Sealed ones have none in their route."""
+        """Keep the latest records, which go to a capability. A sealed message has none in its route."""
+        if route.kind is not MESSAGE:
+            return  # A request is kept by its caller.
         end = self._route_opened_at = self.next_record
         kept = self.kept
         kept.add(route.to_agent, KeptRun(route, end - len(payloads), end, payloads, ids, timestamps, self._loop_time()))

@@ -140,8 +140,10 @@ class MessageSender:
     def requester_of(self, agent: Agent) -> Requester:
         """Create the ``Requester`` that sends the requests of a new agent."""
 
-        def outbox_to(to: int) -> Outbox:
+        def outbox_to(to: int, capability: Capability | None) -> Outbox:
             outbox = self._homes.outbox_to(to)
+            if capability is not None:
+                outbox = self._router.outbox_to_capable(to, outbox, capability)
             self._homes.check_alive(outbox.origin.node_id)
             self._agents_with_routes[agent] = None
             return outbox

@@ -8,7 +8,7 @@ import pytest
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from tests.support.stops import ENDINGS, as_zmesh_node, by_ctrl_c, normally
-from zmesh import AgentMessage, Capability, Choice, MessageFailed, MessagePriority
+from zmesh import AgentMessage, Capability, Choice, MessageFailed, MessagePriority, MessageType
 from zmesh.messaging.kept_work import ASK_AFTER_BYTES
 from zmesh.messaging.protocol.control_codec import ReturnedWork, ReturnReason
 from zmesh.testing.blocking_loops import BlockingProcess
@@ -40,9 +40,9 @@ class Worker:
     def got(self):
         return [int(message.payload[:8]) for message in self.messages]
 
-    async def register(self, agent_id):
+    async def register(self, agent_id, **limits):
         options = {"handler": {"handler": self.handle, "concurrency": 1}, "blocking": {"handler": self.block}}
-        self.agent = await self.node.agent(agent_id, [WORK.name], **options.get(self.style, {}))
+        self.agent = await self.node.agent(agent_id, [WORK.name], **options.get(self.style, {}), **limits)
         if self.style == "loop":
             self.node.call(self.read)
         return self
@@ -58,6 +58,8 @@ class Worker:
     async def read(self):
         async for message in self.agent:
             await self.handle(message)
+            if message.message_type is MessageType.QUERY:
+                await self.agent.reply(message, b"")
 
     def stop(self, how):
         if how == "close":
@@ -83,9 +85,9 @@ class Scene:
         self.mesh.nodes.append(node)
         return node
 
-    async def worker(self, style="handler", task_s=0.1, node=None):
+    async def worker(self, style="handler", task_s=0.1, node=None, agent_id=None, **limits):
         node = node or await self.node(f"worker{len(self.workers)}")
-        worker = await Worker(node, style, task_s).register(10 + len(self.workers))
+        worker = await Worker(node, style, task_s).register(agent_id or 10 + len(self.workers), **limits)
         self.workers.append(worker)
         await asyncio.sleep(2)
         return worker
@@ -126,6 +128,117 @@ async def test_the_backlog_goes_to_another_worker_at_every_kind_of_stop(mesh, ca
     assert scene.done == list(range(100))
     assert len(stopped.got) < 20
     assert (count_lost(scene.desk), caplog.messages) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("how", "style", "kind"),
+    [
+        *[(how, "handler", "request") for how in (*ENDINGS, "close", "drain")],
+        *[("drain", "handler", kind) for kind in ("idempotent", "stream", "large", "local")],
+        ("drain", "loop", "request"),
+        ("close", "blocking", "request"),
+    ],
+)
+@directed
+async def test_waiting_requests_go_to_another_worker(mesh, caplog, how, style, kind):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(style, task_s=0.5, node=scene.desk if kind == "local" else None)
+    await scene.worker(task_s=0)
+
+    async def ask(number):
+        payload = (b"%8d" % number).ljust(100_000 if kind == "large" else 8)
+        if kind == "stream":
+            return [item async for item in scene.planner.stream(WORK, payload)]
+        return await scene.planner.request(WORK, payload, idempotent=kind == "idempotent")
+
+    answers = [scene.desk.call(ask, number) for number in range(60)]
+    await asyncio.sleep(0.25)
+    await stopped.stop(how)
+    await asyncio.gather(*answers)
+    assert scene.done == list(range(60))
+    assert len(stopped.got) < 8
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("method", ["request", "send"])
+@directed
+async def test_all_senders_that_wait_for_room_turn_to_another_worker(mesh, method):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=1, mailbox_limit=2)
+    answers = []
+    for number in range(20):
+        answers.append(scene.desk.call(getattr(scene.planner, method), WORK, b"%d" % number))
+        await asyncio.sleep(0.01)
+    await scene.worker(task_s=0)
+    await asyncio.gather(stopped.stop("drain"), *answers)
+    await asyncio.sleep(1)
+    assert scene.done == list(range(20))
+    assert len(stopped.got) < 8
+
+
+@pytest.mark.parametrize("why", ["alone", "names a node", "names an id", "second copy"])
+@directed
+async def test_a_drain_answers_the_requests_that_cannot_move(mesh, why):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=0.3)
+    to = {"names a node": Capability(WORK.name, node=stopped.node.name), "names an id": 10}.get(why, WORK)
+    answers = [scene.desk.call(scene.planner.request, to, b"%d" % number) for number in range(20)]
+    if why != "alone":
+        await scene.worker(agent_id=10 if why == "second copy" else None)
+    await asyncio.gather(stopped.stop("drain"), *answers)
+    assert stopped.got == scene.done == list(range(20))
+
+
+@directed
+async def test_only_wanted_requests_to_a_capability_leave_a_mixed_backlog(mesh):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=0.5)
+
+    async def ask_all():
+        asking = [scene.planner.request(WORK if number % 2 else 10, b"%d" % number) for number in range(20)]
+        answers = list(map(asyncio.create_task, asking))
+        await asyncio.sleep(0.1)
+        answers.pop(17).cancel()
+        await asyncio.gather(*answers)
+
+    asking = scene.desk.call(ask_all)
+    other = await scene.worker(task_s=0)
+    await asyncio.gather(stopped.stop("drain"), asking)
+    assert scene.done == [number for number in range(20) if number != 17]
+    assert other.got[-4:] == [11, 13, 15, 19]
+    assert all(number % 2 for number in other.got)
+
+
+@pytest.mark.parametrize("pause", ["stall", "suspend"])
+@directed
+async def test_an_exit_waits_to_return_its_backlog_to_a_paused_sender(mesh, caplog, pause):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=0.1)
+    await scene.send(range(50))
+    await scene.worker(task_s=0)
+    getattr(scene.desk.host.process, pause)(3)
+    await stopped.stop(normally)
+    await asyncio.sleep(4)
+    assert scene.done == list(range(50))
+    assert not any("agent_closed" in line for line in caplog.messages)
+
+
+@directed
+async def test_moved_work_keeps_its_trace(mesh):
+    scene = await Scene().start(mesh)
+    stopped = await scene.worker(task_s=10)
+
+    async def send_traced():
+        for number in range(1, 7):
+            is_sampled = number > 4
+            with scene.desk.network.continue_trace({"traceparent": f"00-{number:032x}-{number:016x}-{is_sampled:02x}"}):
+                await scene.planner.send(WORK, b"%d" % number)
+
+    await scene.desk.call(send_traced)
+    other = await scene.worker(task_s=0)
+    await stopped.stop("drain")
+    trace_ids = [int(message.trace_headers["traceparent"].split("-")[1], 16) for message in other.messages]
+    assert trace_ids == other.got == [2, 3, 4, 5, 6]
 
 
 @pytest.mark.parametrize("how", ["close", "drain", normally])

@@ -172,3 +172,20 @@ async def test_a_second_copy_still_talks_to_its_own_agents_and_answers(mesh):
     assert (await second.call(helper.request, SCRIPT)).payload == b"second"
     with pytest.raises(AgentExists, match=NAMES_OWNER):
         await second.call(agent.broadcast, b"")
+
+
+@directed
+async def test_a_second_copy_answers_only_for_capabilities_that_the_owner_lacks(mesh):
+    desk = await mesh.node("desk")
+    caller = await desk.agent(SCRIPT)
+    for name, capabilities in [("first", ["old"]), ("second", ["old", "new"])]:
+        node = await mesh.node(name, voter=False)
+        await node.agent(WORKER, capabilities, lambda _message, name=name: name.encode())
+        await asyncio.sleep(2)
+
+    async def answers_for(to):
+        return [(await desk.call(caller.request, to)).payload for _ in range(2)]
+
+    assert await answers_for(Capability("old")) == [b"first"] * 2
+    assert await answers_for(Capability("new")) == [b"second"] * 2
+    assert await answers_for(WORKER) == [b"first"] * 2

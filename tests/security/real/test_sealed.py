@@ -53,6 +53,33 @@ async def test_a_sealed_message_comes_as_it_was_sent(home: Path, size: int) -> N
         assert heard[-1].payload == b"whoever"
 
 
+@in_loop
+async def test_a_drain_finishes_sealed_work_and_moves_only_the_rest(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        finished: list[bytes] = []
+        moved: list[bytes] = []
+        has_moved = asyncio.Event()
+
+        async def finish(message: zmesh.AgentMessage) -> None:
+            await has_moved.wait()
+            finished.append(message.payload)
+
+        def take_over(message: zmesh.AgentMessage) -> None:
+            moved.append(message.payload)
+            has_moved.set()
+
+        await b.register_agent(2, ["door"], finish, concurrency=1)
+        agent = await a.register_agent(7)
+        await a.registry.wait_for_agent(2)
+        for payload in (b"first", b"second", b"plain", b"third"):
+            receipt = await agent.send(Capability("door"), payload, sealed=payload != b"plain")
+        await receipt.delivered(PATIENCE_S)
+        await a.register_agent(1, ["door"], take_over)
+        await b.drain(PATIENCE_S)
+        assert (finished, moved) == ([b"first", b"second", b"third"], [b"plain"])
+
+
 async def sealed_header(node: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | Capability) -> bytes:
     """Send a sealed message to node b, and return the start of what goes on the wire, which identifies the key."""
     await agent.send(to, SECRET, sealed=True)

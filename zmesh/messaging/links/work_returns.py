@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import Losses, way_back
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.outbox import Outbox, ReceivedMessage, answer_route
+from zmesh.messaging.pending_requests import UNKNOWN_AGENT
 from zmesh.messaging.protocol.control_codec import (
     AskWaiting,
     ClosingNotice,
@@ -15,6 +18,7 @@ from zmesh.messaging.protocol.control_codec import (
     WaitingMessages,
     WaitingReport,
 )
+from zmesh.messaging.protocol.frames import Kind, encode_failure
 
 
 class WorkReturns:
@@ -41,19 +45,32 @@ class WorkReturns:
         outbox.send_optional_control(WaitingReport(question.below, list(waiting.values())))
 
     def give_back(self, outbox: Outbox, recall: RecallWork) -> None:
-        """Take the recalled messages out of their mailbox, unless they have begun."""
+        """Take the recalled messages and requests out of their mailbox, unless they have begun."""
         mailbox = self._mailboxes.get(recall.agent)
         if mailbox is None:
             return
         mailbox.end_prefetch()
         for batch, numbers in list(self._waiting.among(outbox.origin, range(recall.first, recall.end))):
-            # All messages of a batch have one address, so a recall that concerns a batch reaches to its end.
-            if batch.agent_id == recall.agent and batch.reply_to is None and numbers.stop == batch.end:
-                self._losses.give_back(outbox, mailbox.backlog.take_last(batch, len(numbers)), ReturnReason.RECALLED)
+            if batch.agent_id != recall.agent:
+                continue
+            # All messages of a batch have one address, so a recall that concerns a batch applies up to its end.
+            messages = mailbox.backlog.take_last(batch, batch.end - numbers.start)
+            if batch.reply_to is None:
+                self._losses.give_back(outbox, messages, ReturnReason.RECALLED)
+            else:
+                _turn_down(outbox, recall.agent, filter(batch.is_wanted, messages))
+
+
+def _turn_down(outbox: Outbox, agent_id: int, requests: Iterable[ReceivedMessage]) -> None:
+    """Answer recalled requests with the error at which their callers choose another agent."""
+    failure = encode_failure(UNKNOWN_AGENT, f"agent {agent_id} is stopping, and has not begun the request")
+    for request in requests:
+        route = answer_route(outbox, Kind.FAILURE, request.from_agent, agent_id)
+        outbox.append_reply(route, request._number, failure, request.priority)
 
 
 def announce_closing(mailbox: Mailbox) -> None:
-    """Let the senders of an agent's backlog recall their work. If the whole node stops, they know that anyway."""
-    origins = dict.fromkeys(batch.origin for batch in mailbox.backlog if batch.reply_to is None)
+    """Let the senders of an agent's backlog know that it closes. If the whole node stops, they know that anyway."""
+    origins = dict.fromkeys(batch.origin for batch in mailbox.backlog)
     for outbox in filter(None, map(way_back, origins)):
         outbox.send_optional_control(ClosingNotice(mailbox.agent_id))

@@ -46,7 +46,7 @@ class MessageAppender:
             return await self._append_when_ready(outbox, route, payload, label)
         # A timeout is needed only if the message has a TTL, and may have to wait.
         if not route.ttl_ms or _fits_at_once(route, payload):
-            return await self.wait_and_append(route, payload, label)
+            return await self._wait_and_append(route, payload, label)
         return await self._append_within_ttl(route, payload, label)
 
     async def _append_when_ready(self, link: Link, route: Route, payload: bytes, label: Label | None) -> int:
@@ -58,7 +58,7 @@ class MessageAppender:
             if not link.is_confirmed:
                 route = await self._confirm(link, route)
             if _fits_at_once(route, payload):
-                return await self.wait_and_append(route, payload, label)
+                return await self._wait_and_append(route, payload, label)
             return await self._requests.unless_dead(link, self._append_within_ttl(route, payload, label))
         except PeerLost as error:
             raise UnknownAgent(str(error)) from None
@@ -84,7 +84,7 @@ class MessageAppender:
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else None
         try:
             async with asyncio.timeout(ttl_ms / 1000 or None):
-                return await self.wait_and_append(route, payload, label, expires_at)
+                return await self._wait_and_append(route, payload, label, expires_at)
         except TimeoutError:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None
 
@@ -108,7 +108,7 @@ class MessageAppender:
         )
         return MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text)
 
-    async def wait_and_append(
+    async def _wait_and_append(
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
     ) -> int:
         """Wait for the receiver's mailbox, then for credit, and append the message. Returns its record number."""
@@ -143,17 +143,17 @@ class MessageAppender:
         return True
 
     def _continue_after_wait(self, route: Route, expires_at: float | None) -> None:
-        """Update the TTL. If the receiver has begun to stop, raise an error that makes the caller look for another."""
+        """Update the TTL. If the receiver has begun to stop, raise an error that makes the caller look for another.
+
+        Pass a copy of a route that has a TTL, never a cached one.
+        """
         node_id = route.outbox.origin.node_id
-        to = route.capability
-        if to is not None and self._router.is_stopping(route.to_agent, node_id) and self._router.has_lasting_agent(to):
+        if self._router.should_move(route):
+            route.outbox.pass_turn(route.to_agent)
             raise PeerLost(f"agent {route.to_agent} on node {node_id} is stopping")
         if WAITS_FOR_READY.get() and self._registry.table.is_leaving_peer(node_id):
+            route.outbox.pass_turn(route.to_agent)
             raise UnknownAgent(f"agent {route.to_agent} is on node {node_id}, which is leaving the mesh")
-        self.update_remaining_ttl(route, expires_at)
-
-    def update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 

@@ -6,7 +6,8 @@ The sender's outbox keeps such messages (``kept_work.py``), and takes them back 
 - *Dropped.* Their agent has stopped before a recall could reach it, and the receiver has reported that.
 - *Unsent.* They were never transmitted, and their receiver's process has ended.
 
-In each case no handler has begun them, and none will. ``links/work_returns.py`` has the receiver's side.
+In each case no handler has begun them, and none will. A request is recalled too, but its caller sends it again, because
+the receiver answers it with ``UnknownAgent``. ``links/work_returns.py`` has the receiver's side.
 """
 
 from __future__ import annotations
@@ -99,45 +100,41 @@ class Reassigner:
         """Recall the work of each stopping agent that another could take."""
         if self._is_leaving:
             return
-        for outbox in (self._local, *self._links.all()):
-            if outbox.has_kept_work and outbox.closed is None and not outbox.is_abandoned:
+        for node_id in self._router.stopping_nodes():
+            outbox = self._local if node_id == self._runtime.node_id else self._links.get(node_id)
+            if outbox is not None and outbox.closed is None and not outbox.is_abandoned:
                 self._recall(outbox)
-
-    def own_maintenance_began(self) -> None:
-        """Recall the work that this node has sent to its own agents. Only peers see this as a change of the mesh."""
-        self._local.end_record_group()
-        if any(self._may_move(run.route) for runs in self._local.kept.by_agent.values() for run in runs):
-            self._forget_routes()
 
     def _recall(self, outbox: Outbox) -> None:
         outbox.end_record_group()
-        recalls = []
+        recalls: list[RecallWork] = []
         for agent_id, runs in outbox.kept.by_agent.items():
             if self._router.is_stopping(agent_id, outbox.origin.node_id):
-                recalls += self._recalls_of(agent_id, runs)
-        if recalls:
-            for recall in recalls:
-                outbox.send_behind_messages(recall)
+                for run in runs:
+                    if self._may_move(run.route):
+                        self._hold_key(run.route)
+                        _add_recall(recalls, agent_id, run.first, run.end)
+        has_messages = bool(recalls)
+        self._add_requests(recalls, outbox)
+        for recall in recalls:
+            outbox.send_behind_messages(recall)
+        if has_messages:
             self._recalls.setdefault(outbox, _Recall()).below = outbox.next_record
             self._is_idle.clear()
             outbox.ask_waiting()
 
-    def _recalls_of(self, agent_id: int, runs: list[KeptRun[Route]]) -> list[RecallWork]:
-        """Return a recall for each range of consecutive messages that may move."""
-        recalls: list[RecallWork] = []
-        for run in runs:
-            if self._may_move(run.route):
-                self._hold_key(run.route)
-                is_continued = recalls and recalls[-1].end == run.first
-                first = recalls.pop().first if is_continued else run.first
-                recalls.append(RecallWork(agent_id, first, run.end))
-        return recalls
+    def _add_requests(self, recalls: list[RecallWork], outbox: Outbox) -> None:
+        """Add the open requests that should move. A closed agent could not send its requests again."""
+        routes = dict.fromkeys(request.route for request in outbox.requests.values())
+        moving = {route for route in routes if route.from_agent in self._mailboxes and self._router.should_move(route)}
+        for number, request in outbox.requests.items():
+            if request.route in moving:
+                _add_recall(recalls, request.route.to_agent, number, number + 1)
 
     def _may_move(self, route: Route) -> bool:
-        to = route.capability
         # Under a policy, a receiver cannot authorize a message from an agent that is no longer registered.
         can_be_authorized = route.from_agent in self._mailboxes or self._runtime.access.enforced_or_observed is None
-        return to is not None and to.node is None and can_be_authorized and self._router.has_lasting_agent(to)
+        return can_be_authorized and self._router.has_successor(route)
 
     def _hold_key(self, route: Route) -> None:
         if route.capability is not None and route.capability.choice in KEYED:
@@ -295,7 +292,7 @@ class Reassigner:
     def _choose(self, batch: MovedBatch) -> tuple[Outbox, int]:
         """Return the outbox and the id of the agent for a batch's next message. Raises ``NetworkError``."""
         first_choice = batch.route
-        if batch.is_recalled and not self._router.has_lasting_agent(batch.to):
+        if batch.is_recalled and not self._router.has_successor(first_choice):
             # The other agents have stopped too since the recall, so the first finishes the work, or reports its loss.
             return first_choice.outbox, first_choice.to_agent
         destination, outbox = self._router.choose_with_room(batch.to, first_choice.from_agent)
@@ -361,6 +358,13 @@ class Reassigner:
             self._fail(batch, LossCause.PEER_LOST, "this node has left the mesh")
         self._moving.clear()
         self._recalls.clear()
+
+
+def _add_recall(recalls: list[RecallWork], agent_id: int, first: int, end: int) -> None:
+    """Append a recall, or extend the last one if these records follow it."""
+    if recalls and (recalls[-1].agent, recalls[-1].end) == (agent_id, first):
+        first = recalls.pop().first
+    recalls.append(RecallWork(agent_id, first, end))
 
 
 def _gaps(numbers: range, runs: list[KeptRun[Route]]) -> Iterator[range]:

@@ -86,6 +86,7 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     encoding: Encoding = Encoding.BYTES
     wait_for_ready: bool = False
     pings_first: bool = False  # See ``Requester._ping``.
+    capability: Capability | None = None  # See ``settings_for``.
 
     def after_wait_for_slot(self, chosen: Destination) -> RequestSettings:
         """A grant has shown that the agent's node answers, so the request needs no ping."""
@@ -137,6 +138,15 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     )
 
 
+@lru_cache(MAX_ROUTES)
+def settings_for(settings: RequestSettings, capability: str, node: str | None) -> RequestSettings:
+    """The settings of a request to a capability, which gets a route of its own, so that a stop can recall it.
+
+    The strategy and the routing key are left out, so that requests with different keys share a record group.
+    """
+    return replace(settings, capability=Capability(capability, node=node))
+
+
 # A node that has just started does not know all agents yet. An ``UntilKnown`` function takes a destination and a
 # timeout, and waits until the node knows that destination, and the sender owns its id. It returns the seconds waited.
 UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
@@ -163,12 +173,12 @@ class Requester:
         peers: InitialSync,
         check_open: Callable[[], None],
         until_known: UntilKnown,
-        outbox_to: Callable[[int], Outbox],
+        outbox_to: Callable[[int, Capability | None], Outbox],
     ) -> None:
         """Create a requester for the agent that has this ``claim``.
 
-        The callback ``outbox_to`` takes a receiver's id, and returns the outbox for that receiver. As a side effect,
-        the callback must arrange for ``self.routes`` to be cleared when the mesh changes.
+        The callback ``outbox_to`` takes a receiver's id and the capability for which it was chosen, and returns its
+        outbox. As a side effect, the callback must arrange for ``self.routes`` to be cleared when the mesh changes.
         """
         self.agent_id = claim.agent_id
         self._claim = claim
@@ -224,7 +234,9 @@ class Requester:
                 self.requests.give_up(request)
             raise
         except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent) as error:
-            if not is_callers_error(error):
+            # An agent that stops turns requests down, which says nothing about its health.
+            is_turned_down = chosen and is_receiver_missing(error) and self.router.is_stopping(to, chosen.node_id)
+            if not (is_callers_error(error) or is_turned_down):
                 has_failed = True
             raise
         finally:
@@ -271,7 +283,7 @@ class Requester:
             wait_s -= await self.until_known(to, wait_s)
         remaining_s = timeout_s
         if settings.pings_first:
-            pinged_s = await self._ping(to, wait_s)
+            pinged_s = await self._ping(to, settings, wait_s)
             wait_s -= pinged_s
             remaining_s = max(timeout_s - pinged_s, MIN_TIMEOUT_S)
         route = self._route(to, settings, remaining_s)
@@ -292,7 +304,7 @@ class Requester:
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.ensure_numbered(request):x}")
         return request
 
-    async def _ping(self, to: int, timeout_s: float) -> float:
+    async def _ping(self, to: int, settings: RequestSettings, timeout_s: float) -> float:
         """Wait until the node of the agent ``to`` acknowledges a record. Returns the seconds waited.
 
         The registry learns of an outage only after a while. A request that is sent meanwhile could not be repeated,
@@ -300,7 +312,7 @@ class Requester:
         """
         began = self.requests.clock()
         try:
-            outbox = self._outbox_to(to)
+            outbox = self._outbox_to(to, settings.capability)
             if isinstance(outbox, Link):
                 await self.requests.unless_dead(outbox, outbox.flush_control_messages(), timeout_s)
         except PeerLost:
@@ -319,7 +331,7 @@ class Requester:
         route = self.routes.get(key)
         if route is None or route.outbox.closed is not None or trace is not None:
             self._check_open()
-            outbox = self._outbox_to(to)
+            outbox = self._outbox_to(to, settings.capability)
             priority = int(settings.priority)
             route = Route(
                 outbox,
@@ -332,6 +344,7 @@ class Requester:
                 trace,
                 settings.encoding,
                 is_of_job,
+                capability=settings.capability,
             )
             if trace is None:
                 self.routes.put(key, route)
@@ -352,11 +365,19 @@ class Requester:
         """
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
+        self._check_still_wanted(route)
         if len(data) > INLINE_BYTES:
             # Pass a copy, because ``send_large`` modifies the route's TTL, and other requests share this route.
             return await outbox.send_large(self._shortened(route, deadline).copy(), data, None, offset)
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
+        self._check_still_wanted(route)
         return None
+
+    def _check_still_wanted(self, route: Route) -> None:
+        """Raise ``UnknownAgent`` if a request that has waited for room should now go to another agent."""
+        if self.router.should_move(route):
+            route.outbox.pass_turn(route.to_agent)
+            raise UnknownAgent(f"agent {route.to_agent} began to stop before the request was sent")
 
     async def traced(self, to: int | Capability, data: bytes, answer: Awaitable[AgentMessage]) -> AgentMessage:
         """Await the reply to a request inside a tracing span."""
@@ -391,7 +412,7 @@ class Requester:
     ) -> AgentMessage:
         """Send a request to any agent that has the capability ``to``, and return the reply.
 
-        If the chosen agent closes before it starts to handle the request, another agent is tried.
+        If the chosen agent stops before it starts to handle the request, another agent is tried.
         """
         if not self.routes:
             # Closing the requesting agent clears its routes, so an agent with cached routes is known to be open.
@@ -406,10 +427,8 @@ class Requester:
         earlier_error: PeerLost | UnknownAgent | None = None
         while True:
             try:
-                # This inlines ``choose_by_id``, which saves each request three calls.
                 chosen = router.choose(to, self.agent_id, tried)
-                if chosen.agent_id in router.own_agents:
-                    chosen = router.avoid_local_id(chosen, to, self.agent_id, tried)
+                settings = settings_for(settings, to.name, to.node)
                 if chosen.limit and settings.waits_for_slot(to, chosen):
                     chosen, remaining_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, remaining_s, tried
@@ -425,7 +444,7 @@ class Requester:
 
                 # ``HedgedRequest`` makes all further attempts, so only other requests repeat this loop.
                 plan = RequestPlan(settings.hedge_after_s)
-                choose = partial(router.choose_by_id, to, self.agent_id)
+                choose = partial(router.choose, to, self.agent_id)
                 ask = partial(self._ask_chosen, data, settings, on_progress)
                 return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:

@@ -29,7 +29,7 @@ from zmesh.messaging.protocol.frames import Kind, encode_credit
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
 from zmesh.messaging.routes.router import Destination
-from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S, Requester, RequestSettings
+from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S, Requester, RequestSettings, settings_for
 from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 from zmesh.messaging.validation import check_destination
 
@@ -325,7 +325,8 @@ class Stream:
         now = self._runtime.clock()
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
-            chosen = requester.router.choose_by_id(to, requester.agent_id, self._tried)
+            chosen = requester.router.choose(to, requester.agent_id, self._tried)
+            self._settings = settings_for(self._settings, to.name, to.node)
             if chosen.limit and self._settings.waits_for_slot(to, chosen):
                 left_s = self._followed.until - self._runtime.clock()
                 chosen, left_s = await requester.slot_requester.wait(
