@@ -25,12 +25,12 @@ from zmesh.messaging.protocol.frames import TopicRecordGroup, VersionedTopicFram
 from zmesh.messaging.protocol.trees.codec import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
 from zmesh.messaging.protocol.trees.overlay import TRY_S, Overlay, Rings
 from zmesh.messaging.protocol.trees.plumtree import (
+    GREETINGS,
     DeliverBroadcast,
     Gossip,
     LostBroadcasts,
     Plumtree,
     Positions,
-    PositionsKind,
     SendTo,
     TreeEffect,
 )
@@ -47,7 +47,6 @@ PAYLOAD: Final = bytes(64)
 DELAYS_S: Final = (0.0002, 0.002)
 DISTINCT_DELAYS: Final = 64
 SIGNATURE: Final = bytes(64)
-GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 
 
 class TreeNode(Process):

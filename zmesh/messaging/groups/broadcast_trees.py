@@ -34,6 +34,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -42,7 +43,13 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, ConsumerCredit
-from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
+from zmesh.messaging.groups.local_members import (
+    BROADCAST_TOPIC,
+    LocalMembers,
+    Newcomers,
+    PublishedMessages,
+    id_prefix_of,
+)
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
@@ -50,9 +57,12 @@ from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S
 from zmesh.messaging.protocol.trees.codec import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.messaging.protocol.trees.overlay import LONGEST_TRY_S, TRY_S, Overlay, Rings
 from zmesh.messaging.protocol.trees.plumtree import (
+    GREETINGS,
+    SKIPPING_KINDS,
     BroadcastFrame,
     DeliverBroadcast,
     Gossip,
@@ -69,10 +79,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.publish")
 
-GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# These kinds make a new receiver skip all earlier broadcasts.
-SKIPPING_KINDS: Final = (PositionsKind.HELLO, PositionsKind.ANSWER)
-# They are replaced as follows for a receiver that must get every broadcast.
+# The ``SKIPPING_KINDS`` are replaced as follows for a receiver that must get every broadcast.
 NON_SKIPPING_EQUIVALENT: Final = {
     PositionsKind.HELLO: PositionsKind.STRANGER,
     PositionsKind.ANSWER: PositionsKind.UPDATE,
@@ -172,8 +179,7 @@ class BroadcastTrees:
         if self.is_on:
             if self._is_dormant:
                 self._activate_at_first_broadcast(self._runtime.clock())
-            first_number = machine.own.expected
-            self._own_broadcasts.add(first_number)
+            self._own_broadcasts.frames[machine.own.expected] = OwnFrame()
         credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
         # The signature stays empty until ``_send_gossip`` first sends the frame. An own frame needs no decoded form.
         unsigned = SignedFrame(data, signature=b"", topic_frame=None)
@@ -194,8 +200,7 @@ class BroadcastTrees:
     @property
     def first_unacked(self) -> int:
         """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
-        oldest_unacked = self._own_broadcasts.oldest_unacked
-        return self.machine.own.expected if oldest_unacked is None else oldest_unacked
+        return next(iter(self._own_broadcasts.frames), self.machine.own.expected)
 
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
@@ -292,10 +297,9 @@ class BroadcastTrees:
 
     def _send_control(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
-        outgoing = message
         if isinstance(message, Positions) and node_id in self._nodes_at_first_broadcast:
-            outgoing = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
-        neighbour.push(encode_tree(outgoing), credit=None, own=None)
+            message = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
+        neighbour.push(encode_tree(message), credit=None, own=None)
 
     def _send_gossip(self, node_id: str, message: Gossip) -> None:
         neighbour = self._neighbours[node_id]
@@ -306,7 +310,7 @@ class BroadcastTrees:
             self._last_gossip_bytes = encode_tree(message)
             self._last_gossip = message
         is_own = message.frame.origin == self._runtime.node_id
-        own = self._own_broadcasts.get(message.frame.first) if is_own else None
+        own = self._own_broadcasts.frames.get(message.frame.first) if is_own else None
         neighbour.push(self._last_gossip_bytes, self._current_credit, own)
 
     def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
@@ -340,9 +344,7 @@ class BroadcastTrees:
             known_incarnation, origin = self._origins[node_id]
             if known_incarnation == incarnation:
                 return origin
-        # The ids of the node's broadcasts begin with this prefix. The slice removes the topic's final zero byte.
-        prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
-        origin = Origin(node_id, prefix, None)
+        origin = Origin(node_id, id_prefix_of(node_id, incarnation, BROADCAST_TOPIC), None)
         self._origins[node_id] = incarnation, origin
         return origin
 
@@ -389,9 +391,7 @@ class BroadcastTrees:
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
             self._nodes_at_first_broadcast.pop(node_id, None)
-            was_neighbour = self._overlay.down(now, node_id)
-            if was_neighbour:
-                self._remove_neighbour(now, node_id)
+            self._give_up(now, node_id)
         if self._nodes_at_first_broadcast and node_id not in self._nodes_at_first_broadcast:
             # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
             # The state machine sends such a handshake only once it is established.
@@ -408,9 +408,7 @@ class BroadcastTrees:
         """Remove a node from the trees, because it has died or left the mesh."""
         now = self._runtime.clock()
         self._rings.discard(node_id)
-        was_neighbour = self._overlay.down(now, node_id)
-        if was_neighbour:
-            self._remove_neighbour(now, node_id)
+        self._give_up(now, node_id)
         self._overlay.changed(now)
 
     def forget_member(self, node_id: str) -> None:
@@ -455,10 +453,8 @@ class BroadcastTrees:
         self._runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         now = self._runtime.clock()
         for node_id in list(self._neighbours):
-            was_neighbour = self._overlay.down(now, node_id)
-            if was_neighbour:
-                self._neighbours[node_id].send_leave()
-                self._remove_neighbour(now, node_id)
+            self._neighbours[node_id].send_leave()
+            self._give_up(now, node_id)
         self._own_broadcasts.clear()
 
     def leave(self) -> None:
@@ -485,6 +481,12 @@ class BroadcastTrees:
         self._drop_link(node_id)
         self._neighbours[node_id] = NeighbourLink(self._runtime, self._links.link_to_node(node_id))
         self._apply(self.machine.add(now, node_id, is_greeting=sends_greeting))
+
+    def _give_up(self, now: float, node_id: str) -> None:
+        """Treat the connection to a node as lost. The overlay tries the node again later."""
+        was_neighbour = self._overlay.down(now, node_id)
+        if was_neighbour:
+            self._remove_neighbour(now, node_id)
 
     def _remove_neighbour(self, now: float, node_id: str) -> None:
         self._drop_link(node_id)
@@ -532,8 +534,7 @@ class BroadcastTrees:
         """Drop the neighbour if it is unreachable. Pause sending if it is too slow, and resume when it recovers."""
         # ``try_s`` is the overlay's current timeout for reaching a neighbour.
         if neighbour.is_closed or neighbour.measure_outage_s(now) > self._overlay.try_s:
-            self._overlay.down(now, node_id)
-            self._remove_neighbour(now, node_id)
+            self._give_up(now, node_id)
         elif neighbour.is_lagging(now):
             self._pause_neighbour(node_id, neighbour)
         elif neighbour.is_paused and neighbour.has_room:
@@ -646,19 +647,15 @@ class LocalDeliveryCredit:
 MAX_UNACKED_FRAMES: Final = 512
 
 
-class OwnFrame:
+class OwnFrame(Struct, eq=False):
     """Tracks which neighbours have yet to acknowledge a frame that this node has broadcast."""
 
-    __slots__ = ("_awaiting_ack", "_given_up", "_has_any_ack", "_queued_link_count", "first")
-
-    def __init__(self, first: int) -> None:
-        self.first = first
-        self._queued_link_count = 0
-        # These links have sent the frame and await an acknowledgement. Each value is the record number on that link.
-        self._awaiting_ack: dict[Outbox, int] = {}
-        # The node has stopped waiting for these links. A late acknowledgement on one still sets ``_has_any_ack``.
-        self._given_up: dict[Outbox, int] = {}
-        self._has_any_ack = False
+    _queued_link_count: int = 0
+    # These links have sent the frame and await an acknowledgement. Each value is the record number on that link.
+    _awaiting_ack: dict[Outbox, int] = {}
+    # The node has stopped waiting for these links. A late acknowledgement on one still sets ``_has_any_ack``.
+    _given_up: dict[Outbox, int] = {}
+    _has_any_ack: bool = False
 
     def on_queued(self) -> None:
         """Count one more link that will send the frame."""
@@ -695,17 +692,9 @@ class OwnBroadcasts:
     def __init__(self, window_bytes: int, on_progress: Callable[[], None]) -> None:
         self._window_bytes = window_bytes
         self._on_progress = on_progress
-        # The frames are keyed by the number of their first message.
-        self._frames: dict[int, OwnFrame] = {}
+        # The frames are keyed by the number of their first message, oldest first.
+        self.frames: dict[int, OwnFrame] = {}
         self._held_bytes = 0
-
-    def add(self, first: int) -> None:
-        """Start tracking the frame that begins with message number ``first``."""
-        self._frames[first] = OwnFrame(first)
-
-    def get(self, first: int) -> OwnFrame | None:
-        """Return the frame that starts with message number ``first``, or None if it is no longer tracked."""
-        return self._frames.get(first)
 
     def credit_for(self, size: int) -> SharedCredit:
         """Count ``size`` bytes in ``waiting_bytes`` until the returned credit is fully released."""
@@ -723,39 +712,28 @@ class OwnBroadcasts:
         Publishers must also wait once ``MAX_UNACKED_FRAMES`` frames are unacknowledged. In that case, the value is the
         size of the whole flow control window.
         """
-        return self._held_bytes if len(self._frames) < MAX_UNACKED_FRAMES else self._window_bytes
-
-    @property
-    def oldest_unacked(self) -> int | None:
-        """The sequence number of the oldest broadcast that is not fully acknowledged, or None if there is none."""
-        return next(iter(self._frames), None)
+        return self._held_bytes if len(self.frames) < MAX_UNACKED_FRAMES else self._window_bytes
 
     def stop_waiting_for(self, link: Outbox) -> None:
         """Stop waiting for acknowledgements on ``link``, because the neighbour is gone or stalled."""
-        for frame in self._frames.values():
+        for frame in self.frames.values():
             frame.stop_waiting_for(link)
 
     def remove_acked(self) -> None:
         """Remove the frames that have been acknowledged."""
-        before = len(self._frames)
-        while self._frames:
-            oldest = next(iter(self._frames.values()))
-            if not oldest.check_acked():
-                break
-            del self._frames[oldest.first]
-        if len(self._frames) < before:
+        acked = list(takewhile(lambda first: self.frames[first].check_acked(), self.frames))
+        for first in acked:
+            del self.frames[first]
+        if acked:
             self._on_progress()
 
     def clear(self) -> None:
         """Forget all frames, without waiting for their acknowledgements."""
-        self._frames.clear()
+        self.frames.clear()
         self._on_progress()
 
 
 # -- one neighbour -----------------------------------------------------------------------------------------------------
-
-# A neighbour that accepts no message for this long is considered to be lagging, and is no longer waited for.
-LAG_LIMIT_S: Final = 5.0
 
 
 class _QueuedPayload(NamedTuple):

@@ -328,7 +328,6 @@ def test_of_an_origin_that_restarts_what_is_missing_is_counted() -> None:
     later = frame(1, incarnation=8)
     assert machine.receive(2.0, "a", Gossip(later, 1))[:2] == [LostBroadcasts("o", 7, 2, 2), DeliverBroadcast(later)]
     assert push(machine, "a", 2) == []
-    assert machine.trees.dropped_stale == 1
 
 
 def test_an_origin_that_is_gone_for_good_is_forgotten_and_what_is_missing_counted() -> None:
@@ -345,7 +344,6 @@ def test_there_are_so_many_origins() -> None:
     for origin in ("p", "q", "r"):
         machine.receive(1.0, "a", Gossip(frame(1, origin=origin), 1))
     assert [tree.origin for tree in machine.trees] == ["me", "p", "q"]
-    assert machine.trees.dropped_stale == 1
 
 
 @pytest.mark.parametrize(("known", "taken"), [(0, 5), (3, 5), (9, 9)])

@@ -14,9 +14,7 @@ from msgspec import Meta, Struct
 
 from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import MAX_NUMBER
-from zmesh.base.records import (
-    Name,
-)
+from zmesh.base.records import Name
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import VersionedTopicFrame, decode_topic_frame
 from zmesh.messaging.protocol.trees.plumtree import (

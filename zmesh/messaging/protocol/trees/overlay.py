@@ -123,12 +123,6 @@ class _Candidate(Struct):
         return self.since + self.try_s + RETRY_S - TRY_S
 
 
-class _WalkResult(Struct, frozen=True):
-    # These are the members that are being tried, and the nearest one that has answered.
-    wanted_members: list[str]
-    to_greet: str | None
-
-
 class NeighbourChanges(Struct, frozen=True):
     """The changes that the caller must make, in the order of these fields.
 
@@ -182,28 +176,26 @@ class Overlay:
     def reconcile(self, now: float) -> NeighbourChanges:
         """Walk the rings, and return the necessary changes."""
         self._reconcile_at = None
-        greet: list[str] = []
+        changes = NeighbourChanges()
         wanted: set[str] = set()
         for walk in self._rings.walks(self.node_id, MAX_STEPS):
-            result = self._try_nearest(now, walk)
-            wanted.update(result.wanted_members)
-            if result.to_greet is not None:
-                greet.append(result.to_greet)
-        removals = self._remove_neighbours(now, wanted)
-        return NeighbourChanges(removals.leave, removals.drop, greet)
+            wanted.update(self._try_nearest(now, walk, changes))
+        self._remove_neighbours(now, wanted, changes)
+        return changes
 
-    def _try_nearest(self, now: float, walk: Iterable[str]) -> _WalkResult:
+    def _try_nearest(self, now: float, walk: Iterable[str], changes: NeighbourChanges) -> list[str]:
         """Walk up to the first member that has answered, and begin at most one try on the way.
+
+        Returns the members that are being tried, and the one that has answered.
 
         For example, the walk is A, B, C, D. A was given up a moment ago, B and C are new, and D has answered. A is
         skipped, and B is greeted. C is not, because a nearer member is being tried. D stays wanted until B answers.
         """
         trying: list[str] = []
-        to_greet = None
         for name in walk:
             candidate = self._candidates.get(name)
             if candidate is not None and candidate.contact is _ANSWERED:
-                return _WalkResult([*trying, name], to_greet)
+                return [*trying, name]
             if candidate is not None and now < candidate.try_ends_at:
                 # The member was greeted, and still has time to answer.
                 trying.append(name)
@@ -213,14 +205,13 @@ class Overlay:
                 self.wait_until(candidate.retry_at)
             elif not trying and self._is_eligible(name):
                 self._candidates[name] = _Candidate(_TRYING, now, self.try_s, we_want=True)
-                to_greet = name
+                changes.greet.append(name)
                 trying.append(name)
                 self.wait_until(now + self.try_s)
-        return _WalkResult(trying, to_greet)
+        return trying
 
-    def _remove_neighbours(self, now: float, wanted: set[str]) -> NeighbourChanges:
+    def _remove_neighbours(self, now: float, wanted: set[str], changes: NeighbourChanges) -> None:
         """Give up the members that have left the mesh, have not answered in time, or are no longer ``wanted``."""
-        changes = NeighbourChanges()
         for name, candidate in list(self._candidates.items()):
             if name not in self._rings:
                 # The member has left the mesh.
@@ -240,7 +231,6 @@ class Overlay:
                 if not candidate.wants_us:
                     del self._candidates[name]
                     changes.drop.append(name)
-        return changes
 
     # -- events from other nodes ---------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from zmesh.base.records import Name
 
@@ -83,6 +83,11 @@ class PositionsKind(enum.Enum):
     ANSWER = 1
     UPDATE = 2
     STRANGER = 3
+
+
+GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
+# These kinds make a new receiver skip all earlier broadcasts.
+SKIPPING_KINDS: Final = (PositionsKind.HELLO, PositionsKind.ANSWER)
 
 
 class Positions(Struct, array_like=True, frozen=True, tag=1):
@@ -179,8 +184,6 @@ class Neighbours:
     A neighbour is active, or paused because it does not read its messages. Messages to a paused one are dropped.
     """
 
-    __slots__ = ("_effects", "_is_active")
-
     def __init__(self) -> None:
         self._is_active: dict[str, bool] = {}
         self._effects: list[TreeEffect] = []
@@ -239,55 +242,31 @@ class _Reported(Struct, frozen=True, gc=False):
 _NOTHING_REPORTED: Final = _Reported(0, 0)
 
 
-class OriginTree:
+class OriginTree(Struct, eq=False):
     """The tree of one origin, from this node's view: its parent, its children, and this node's position."""
 
-    __slots__ = (
-        "announce_at",
-        "answer_due_at",
-        "ask_at",
-        "children",
-        "expected",
-        "floods_next_frame",
-        "gone_below",
-        "held",
-        "held_bytes",
-        "hops",
-        "incarnation",
-        "last_grafted",
-        "origin",
-        "parent",
-        "pruned",
-        "reports",
-    )
-
-    def __init__(self, origin: str, incarnation: int, expected: int, children: Iterable[str]) -> None:
-        self.origin = origin
-        self.incarnation = incarnation
-        # This is the number of the next message. Earlier ones were delivered or counted as lost.
-        self.expected = expected
-        # The last frame has crossed this many links.
-        self.hops = 0
-        # The parent pushes frames to this node, which pushes them to its children ("eager peers" in the paper).
-        self.parent: str | None = None
-        self.children: dict[str, None] = dict.fromkeys(children)
-        # If true, the next frame goes to all neighbours, which builds the tree.
-        self.floods_next_frame = False
-        # These neighbours were sent a Prune, but may not have received it yet.
-        self.pruned: dict[str, None] = {}
-        # This has what each neighbour has last reported about this origin.
-        self.reports: dict[str, _Reported] = {}
-        # Maps a neighbour to the number below which it holds no frames.
-        self.gone_below: dict[str, int] = {}
-        # This neighbour was sent the last Graft, and has until ``answer_due_at`` to answer.
-        self.last_grafted: str | None = None
-        self.answer_due_at = 0.0
-        # At this time, announced messages that have still not arrived are requested.
-        self.ask_at: float | None = None
-        # At this time, the position is announced to the neighbours that are not children.
-        self.announce_at: float | None = None
-        self.held: deque[BroadcastFrame] = deque()
-        self.held_bytes = 0
+    origin: str
+    incarnation: int
+    # This is the number of the next message. Earlier ones were delivered or counted as lost.
+    expected: int
+    # The last frame has crossed this many links.
+    hops: int = 0
+    # The parent pushes frames to this node, which pushes them to its children ("eager peers" in the paper).
+    parent: str | None = None
+    children: dict[str, None] = {}
+    # If true, the next frame goes to all neighbours, which builds the tree.
+    floods_next_frame: bool = False
+    # These neighbours were sent a Prune, but may not have received it yet.
+    pruned: dict[str, None] = {}
+    # This has what each neighbour has last reported about this origin.
+    reports: dict[str, _Reported] = {}
+    # Maps a neighbour to the number below which it holds no frames.
+    gone_below: dict[str, int] = {}
+    # This neighbour was sent the last Graft, and has until ``answer_due_at`` to answer.
+    last_grafted: str | None = None
+    answer_due_at: float = 0.0
+    held: deque[BroadcastFrame] = field(default_factory=deque)
+    held_bytes: int = 0
 
     def restart(self, incarnation: int) -> None:
         """Continue as a later incarnation of the same node."""
@@ -351,8 +330,6 @@ class _FrameExpiry(Struct):
 class HeldFrames:
     """The last frames of all origins. Their number, size and age are limited; the oldest are dropped first."""
 
-    __slots__ = ("_order", "_settings", "held_bytes")
-
     def __init__(self, settings: TreeSettings) -> None:
         self._settings = settings
         self._order: deque[_FrameExpiry] = deque()
@@ -404,31 +381,27 @@ class Announcer:
     def __init__(self, neighbours: Neighbours, delay_s: float) -> None:
         self._neighbours = neighbours
         self._delay_s = delay_s
-        self._changed: dict[OriginTree, None] = {}
+        # At this time, a tree's new position is announced to the neighbours that are not children.
+        self._announce_at: dict[OriginTree, float] = {}
 
     def schedule(self, now: float, tree: OriginTree) -> None:
         """Record that a tree has a new position to announce."""
-        if tree.announce_at is None:
-            tree.announce_at = now + self._delay_s
-            self._changed[tree] = None
+        self._announce_at.setdefault(tree, now + self._delay_s)
+
+    def cancel(self, tree: OriginTree) -> None:
+        self._announce_at.pop(tree, None)
 
     def handle_timeout(self, now: float) -> None:
         """Announce new positions to neighbours that are not children and have not reported them themselves."""
-        due = []
-        for tree in list(self._changed):
-            if tree.announce_at is None:
-                # The tree's incarnation has ended.
-                del self._changed[tree]
-            elif tree.announce_at <= now:
-                del self._changed[tree]
-                tree.announce_at = None
-                due.append(tree)
+        due = [tree for tree, at in self._announce_at.items() if at <= now]
+        for tree in due:
+            self.cancel(tree)
         if due:
             for neighbour in self._neighbours.names:
                 self.announce_to(neighbour, due)
 
     def next_deadline(self) -> float | None:
-        return min((tree.announce_at for tree in self._changed if tree.announce_at is not None), default=None)
+        return min(self._announce_at.values(), default=None)
 
     def announce_to(self, neighbour: str, due: list[OriginTree]) -> None:
         changes = tuple(tree.position for tree in due if tree.is_behind(neighbour))
@@ -455,8 +428,8 @@ class TreeRepair:
         self._held_frames = hold
         self._announcer = announcer
         self._settings = settings
-        # These trees have missing messages.
-        self._waiting: dict[OriginTree, None] = {}
+        # At this time, a tree's announced messages are requested if they have still not arrived.
+        self._ask_at: dict[OriginTree, float] = {}
 
     def prune(self, tree: OriginTree, neighbour: str) -> None:
         """Tell a neighbour not to push this origin's frames."""
@@ -485,14 +458,13 @@ class TreeRepair:
         if tree.known_end > tree.expected:
             self.wait_until(tree, now + self._settings.graft_wait_s)
         else:
-            tree.ask_at = None
-            self._waiting.pop(tree, None)
+            self.cancel(tree)
 
     def handle_announcement(self, now: float, tree: OriginTree) -> None:
         """React to a neighbour with messages that are missing here. If there is a parent, it may still push them."""
         if tree.parent is None and now >= tree.answer_due_at:
             self.ask(now, tree)
-        elif tree.ask_at is None:
+        elif tree not in self._ask_at:
             self.wait_until(tree, now + self._settings.graft_wait_s)
 
     def try_shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
@@ -536,20 +508,17 @@ class TreeRepair:
 
     def handle_timeout(self, now: float) -> None:
         """Request announced messages that have not arrived."""
-        for tree in list(self._waiting):
-            if tree.ask_at is None:
-                # The tree's incarnation has ended.
-                del self._waiting[tree]
-            elif tree.ask_at <= now:
-                self.ask(now, tree)
+        for tree in [tree for tree, at in self._ask_at.items() if at <= now]:
+            self.ask(now, tree)
 
     def next_deadline(self) -> float | None:
-        times = (tree.ask_at for tree in self._waiting)
-        return min((at for at in times if at is not None), default=None)
+        return min(self._ask_at.values(), default=None)
 
     def wait_until(self, tree: OriginTree, until: float) -> None:
-        tree.ask_at = until
-        self._waiting[tree] = None
+        self._ask_at[tree] = until
+
+    def cancel(self, tree: OriginTree) -> None:
+        self._ask_at.pop(tree, None)
 
     def give_up(self, now: float, tree: OriginTree) -> None:
         """Count the missing messages as lost, up to the oldest one that a neighbour still holds."""
@@ -569,13 +538,13 @@ class TreeRepair:
 class OriginTrees:
     """The trees of all origins, including this node. Each origin has one, for its latest incarnation."""
 
-    def __init__(self, own: OriginTree, hold: HeldFrames, limit: int) -> None:
+    def __init__(self, own: OriginTree, hold: HeldFrames, announcer: Announcer, repair: TreeRepair, limit: int) -> None:
         self._own = own
         self._held_frames = hold
+        self._announcer = announcer
+        self._repair = repair
         self._limit = limit
         self._by_origin: dict[str, OriginTree] = {own.origin: own}
-        # Counts the messages about an earlier incarnation, or about an origin beyond the limit.
-        self.dropped_stale = 0
 
     def __iter__(self) -> Iterator[OriginTree]:
         return iter(self._by_origin.values())
@@ -600,14 +569,14 @@ class OriginTrees:
         if before is not None:
             self.end(before)
         elif len(self._by_origin) >= self._limit:
-            self.dropped_stale += 1
             return None
-        tree = self._by_origin[origin] = OriginTree(origin, incarnation, position, children)
+        tree = self._by_origin[origin] = OriginTree(origin, incarnation, position, children=dict.fromkeys(children))
         return tree
 
     def end(self, tree: OriginTree) -> None:
         self._held_frames.clear(tree)
-        tree.ask_at = tree.announce_at = None
+        self._announcer.cancel(tree)
+        self._repair.cancel(tree)
         del self._by_origin[tree.origin]
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
@@ -656,8 +625,7 @@ class Plumtree:
     def __init__(self, node_id: str, incarnation: int, settings: TreeSettings | None = None) -> None:
         self.node_id = node_id
         self.settings = settings or TreeSettings()
-        self.own = OriginTree(node_id, incarnation, expected=1, children=())
-        self.own.floods_next_frame = True
+        self.own = OriginTree(node_id, incarnation, expected=1, floods_next_frame=True)
         self.dropped_duplicates = 0
         # This node is new until an established one has sent its positions (see ``PositionsKind``), or until
         # ``_new_until``, which the first message from a neighbour sets.
@@ -665,9 +633,9 @@ class Plumtree:
         self._new_until: float | None = None
         self.neighbours = Neighbours()
         self._held_frames = self.hold_class(self.settings)
-        self.trees = OriginTrees(self.own, self._held_frames, self.settings.max_origins)
         self._announcer = self.announcer_class(self.neighbours, self.settings.announce_delay_s)
         self._repair = self.repair_class(self.neighbours, self._held_frames, self._announcer, self.settings)
+        self.trees = OriginTrees(self.own, self._held_frames, self._announcer, self._repair, self.settings.max_origins)
 
     @property
     def held_bytes(self) -> int:
@@ -746,10 +714,7 @@ class Plumtree:
                 self._end_and_report_losses(before)
             others = (name for name in self.neighbours.names if name != sender)
             return self.trees.begin(origin, incarnation, position=1, children=others)
-        tree = self.trees.known(origin, incarnation)
-        if tree is None:
-            self.trees.dropped_stale += 1
-        return tree
+        return self.trees.known(origin, incarnation)
 
     def _end_and_report_losses(self, tree: OriginTree) -> None:
         """End an incarnation: its missing messages are lost."""
@@ -859,35 +824,21 @@ class Plumtree:
         A neighbour that greets has forgotten this node, so it is no longer a parent or a child. A lost parent is
         replaced only after the greeting is recorded, so that the same neighbour can be chosen again.
         """
-        entries = positions.entries
-        match positions.kind:
-            case PositionsKind.UPDATE:
-                for entry in entries:
-                    self._record_position(now, sender, entry)
-            case PositionsKind.STRANGER:
-                orphans = self.trees.remove_neighbour(sender)
-                for entry in entries:
-                    self._record_position(now, sender, entry)
-                self._replace_parents(now, orphans)
-                self._answer_greeting(sender, entries)
-            case PositionsKind.HELLO:
-                orphans = self.trees.remove_neighbour(sender)
-                self._learn_from_established(now, sender, entries)
-                self._replace_parents(now, orphans)
-                self._answer_greeting(sender, entries)
-                self.is_new = False
-            case PositionsKind.ANSWER:
-                self._learn_from_established(now, sender, entries)
-                self.is_new = False
-
-    def _learn_from_established(self, now: float, sender: str, entries: Iterable[OriginPosition]) -> None:
-        """Record an established neighbour's positions. A new node begins there, and so skips earlier messages."""
-        for entry in entries:
-            if self.is_new and self.trees.is_newer(entry.origin, entry.incarnation):
+        is_greeting = positions.kind in GREETINGS
+        may_skip = self.is_new and positions.kind in SKIPPING_KINDS
+        orphans = self.trees.remove_neighbour(sender) if is_greeting else []
+        for entry in positions.entries:
+            if may_skip and self.trees.is_newer(entry.origin, entry.incarnation):
+                # A new node begins where an established one is, and so skips earlier messages.
                 tree = self.trees.begin(entry.origin, entry.incarnation, entry.position, children=())
                 if tree is not None:
                     self._announcer.schedule(now, tree)
             self._record_position(now, sender, entry)
+        self._replace_parents(now, orphans)
+        if is_greeting:
+            self._answer_greeting(sender, positions.entries)
+        if may_skip:
+            self.is_new = False
 
     def _answer_greeting(self, sender: str, entries: Iterable[OriginPosition]) -> None:
         """Send a neighbour those of this node's positions that are ahead of the ones in its greeting."""
@@ -900,10 +851,8 @@ class Plumtree:
 
     def _record_position(self, now: float, sender: str, entry: OriginPosition) -> None:
         """Record a neighbour's position for one origin, which may reveal missing frames or a shorter path."""
-        origin = entry.origin
-        incarnation = entry.incarnation
         hops = min(entry.hops, MAX_HOPS)
-        tree = self._find_or_begin_tree(origin, incarnation, sender)
+        tree = self._find_or_begin_tree(entry.origin, entry.incarnation, sender)
         if tree is None:
             return
         tree.reports[sender] = _Reported(entry.position, hops)
