@@ -27,7 +27,7 @@ from zmesh.errors import PeerLost
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import RetainedMessage, encode
-from zmesh.messaging.protocol.kept_frames import HeldFrame, LargeFrame
+from zmesh.messaging.protocol.kept_frames import HeldFrame
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
@@ -97,11 +97,6 @@ def queued_size(frame: ObservedFrame) -> int:
     return len(frame.data) + len(frame.body) + MESSAGE_BYTES * frame.count
 
 
-def _data_and_body(data: bytes | LargeFrame) -> tuple[bytes, bytes]:
-    """Return the ``data`` and the ``body`` of an ``ObservedFrame``. Only a large frame has a separate body."""
-    return (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
-
-
 def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
     """Whether the policy allows the node ``node_id`` to subscribe to ``group``.
 
@@ -161,17 +156,17 @@ class ObserverFeed:
 
         ``frames`` has those that the publisher still holds. The earlier ones are reported to the observer as skipped.
         """
-        observer = self.request.observer
-        incarnation = self._runtime.incarnation
         oldest = frames[0].first if frames else end
         if first < oldest:
-            gap = ObservedFrame(observer, group, incarnation, first, count=oldest - first)
-            self.offer(gap)
+            self._offer(ObservedFrame(self.request.observer, group, self._runtime.incarnation, first, oldest - first))
         for frame in frames:
-            data, body = _data_and_body(frame.data)
-            self.offer(ObservedFrame(observer, group, incarnation, frame.first, frame.count, data, body))
+            self.offer(frame)
 
-    def offer(self, frame: ObservedFrame) -> None:
+    def offer(self, frame: HeldFrame) -> None:
+        fields = self.request.observer, frame.group, self._runtime.incarnation, frame.first, frame.count
+        self._offer(ObservedFrame(*fields, *frame.head_and_body()))
+
+    def _offer(self, frame: ObservedFrame) -> None:
         """Send a frame now, or queue it. This never waits."""
         is_ready = self.sending is None and self._unacked_bytes < WINDOW_BYTES
         if is_ready and self._fits_control_message(frame):
@@ -310,16 +305,11 @@ class ObserverFeeds:
     def nodes_of(self, group: str) -> list[str]:
         return [feed.node_id for feed in self._feeds_of(group) if may_observe(self._runtime, feed.node_id, group)]
 
-    def offer(self, group: str, first: int, messages: int, data: bytes | LargeFrame) -> None:
-        """Pass the encoded frame ``data`` to the observers of ``group``.
-
-        ``first`` is the sequence number of the frame's first message, and ``messages`` is the frame's message count.
-        """
-        for feed in self._feeds_of(group):
+    def offer(self, frame: HeldFrame) -> None:
+        """Pass a frame to the observers of its group."""
+        for feed in self._feeds_of(frame.group):
             if feed.node_id not in self._departed_nodes:
-                head, body = _data_and_body(data)
-                observer = feed.request.observer
-                feed.offer(ObservedFrame(observer, group, self._runtime.incarnation, first, messages, head, body))
+                feed.offer(frame)
 
     def _feeds_of(self, group: str) -> list[ObserverFeed]:
         if group not in self._feeds_by_group:

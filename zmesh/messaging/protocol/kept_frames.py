@@ -52,6 +52,12 @@ class HeldFrame(Struct, gc=False):
     # Only a broadcast can have a TTL.
     ttl_ms: int = 0
 
+    def head_and_body(self) -> tuple[bytes, bytes]:
+        """Return the encoded frame, and the payload that it keeps apart if it is a large one."""
+        if isinstance(self.data, LargeFrame):
+            return self.data.head, self.data.body
+        return self.data, b""
+
     def data_at(self, now: float) -> bytes | LargeFrame:
         """Return the frame for a repair. If it has a TTL, it states its age, so that the TTL does not restart."""
         if not self.ttl_ms or isinstance(self.data, LargeFrame):

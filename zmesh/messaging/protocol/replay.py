@@ -141,19 +141,6 @@ class ReplayMachine:
     ``retained_until`` as retained.
     """
 
-    __slots__ = (
-        "_ask_at",
-        "_wait_s",
-        "_wanted_count",
-        "give_up_at",
-        "has_failed",
-        "held_bytes",
-        "is_done",
-        "live_from",
-        "next_first",
-        "retained_until",
-    )
-
     def __init__(self, last: int) -> None:
         """Prepare to fetch the ``last`` newest messages. ``last`` is at least 1."""
         self._wanted_count = last

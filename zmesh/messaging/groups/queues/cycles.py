@@ -6,8 +6,8 @@ Once both mailboxes are full, each waits for the other.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import partial
 from typing import Final, TypeVar
@@ -86,11 +86,9 @@ class QueueCycles:
             raise CycleFound
         return result
 
-    @contextmanager
-    def waiting(self, agent_id: int, queues: Sequence[tuple[str, str]]) -> Iterator[None]:
+    def waiting(self, agent_id: int, queues: Sequence[tuple[str, str]]) -> AbstractContextManager[None]:
         """Record that the current task, which belongs to this agent, waits for these queue groups."""
-        with self._graph.waiting(agent_id, partial(self.members_of, queues)):
-            yield
+        return self._graph.waiting(agent_id, partial(self.members_of, queues))
 
     def members_of(self, queues: Sequence[tuple[str, str]]) -> list[AgentLocation]:
         members = (member for queue in queues for member in self._registry.members(queue))
