@@ -85,7 +85,7 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
     """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
     if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
         raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
-    accounts = [await _own_account(plane, message_id)]
+    accounts = [_account_of(plane.runtime.node_id, await plane.message_reports.find(message_id))]
     others = _nodes_to_ask(plane.runtime.node_id, registry, message_id)
     accounts += await query_each(
         partial(_ask_node, plane, rpc, message_id=message_id),
@@ -105,10 +105,6 @@ def _nodes_to_ask(own_node_id: str, registry: Registry, message_id: str) -> list
         # The message was probably published to a group. Clients store nothing for other nodes, and most leave soon.
         return [node.node_id for node in peers if not node.is_client]
     return [node.node_id for node in peers if node.node_id in (id_parts.sender, id_parts.receiver)]
-
-
-async def _own_account(plane: DataPlane, message_id: str) -> NodeAccount:
-    return _account_of(plane.runtime.node_id, await plane.message_reports.find(message_id))
 
 
 async def _ask_node(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:

@@ -112,10 +112,6 @@ class NodeRuntime:
         """Return the timeout ``wait_s``, raised to the configured minimum ``least_wait_s``."""
         return max(wait_s, self.least_wait_s)
 
-    def set_incarnation(self, incarnation: int) -> None:
-        """Continue under a new incarnation, as if the node had been restarted."""
-        self.incarnation = incarnation
-
     # -- background work -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:

@@ -78,6 +78,13 @@ def wake_all(waiters: Iterable[WaitingSender]) -> None:
             waiter.future.set_result(None)
 
 
+def fail_all(futures: Iterable[asyncio.Future[Any]], error: NetworkError) -> None:
+    """Fail the futures that are not done. Each gets a copy of the error, so that their tracebacks stay separate."""
+    for future in futures:
+        if not future.done():
+            future.set_exception(type(error)(*error.args))
+
+
 class SendQueue(ABC):
     """An outbox or a topic: senders append records to it, and wait when its credit is used up.
 
@@ -224,9 +231,7 @@ class SendQueue(ABC):
         """Stop sending. All senders that wait, and all later ones, get ``error``."""
         self.closed = error
         self.budget_base = self.budget = 0
-        for waiter in self.waiters.clear():
-            if not waiter.future.done():
-                waiter.future.set_exception(type(error)(*error.args))
+        fail_all([waiter.future for waiter in self.waiters.clear()], error)
 
     @abstractmethod
     def flush(self) -> None:
@@ -268,12 +273,9 @@ class AckWaiters:
                 future.set_result(None)
 
     def fail(self, error: NetworkError) -> None:
-        """Fail all tasks, because no more acknowledgements will come. Each gets its own exception and traceback."""
-        heap = self.waiting
-        self.waiting = []
-        for _, _, future in heap:
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
+        """Fail all tasks, because no more acknowledgements will come."""
+        fail_all([future for _, _, future in self.waiting], error)
+        self.waiting.clear()
 
 
 class PriorityLock:

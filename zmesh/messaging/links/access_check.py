@@ -95,27 +95,6 @@ class MessageAccessCheck:
             return 0
         return None
 
-    def follow(
-        self,
-        outbox: Outbox,
-        record_group: RecordGroup,
-        first: int,
-        timestamp: int,
-        credit_bytes: int,
-        credit_window: CreditWindow,
-    ) -> int:
-        """Queue CANCEL, CREDIT or WATCH records behind any waiting messages between the same two agents.
-
-        Returns the number of queued records. If that is 0, the caller must deliver the records itself.
-        """
-        waiting = self._waiting.get((outbox.origin.node_id, record_group.from_agent, record_group.to_agent))
-        if waiting is None:
-            return 0
-        waiting.append(
-            _WaitingRecords(waiting[-1].until, outbox, record_group, first, timestamp, credit_bytes, credit_window, [])
-        )
-        return len(record_group.payloads)
-
     @property
     def is_empty(self) -> bool:
         return not self._waiting

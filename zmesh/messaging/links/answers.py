@@ -65,12 +65,9 @@ class AnswerSender:
         self._large = large
         self._reserve = reserve
         self._runtime = runtime
-        self._peer_session = 0
+        self.peer_session = 0  # The link sets this to the number of the session whose requests it receives.
         self.queues: dict[tuple[int, _AnswerSize], deque[_DeferredAnswer]] = {}
         self._path_waiters: list[asyncio.Future[None]] = []
-
-    def set_peer_session(self, number: int) -> None:
-        self._peer_session = number
 
     def send(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         """Send an answer now, even without credit, or defer the answer until the congestion window has room."""
@@ -92,7 +89,7 @@ class AnswerSender:
         if (priority, size_class) not in self.queues:
             self.queues[priority, size_class] = deque()
             self._runtime.tasks.spawn(self._send_deferred(priority, size_class))
-        self.queues[priority, size_class].append(_DeferredAnswer(route, payload, correlation, self._peer_session))
+        self.queues[priority, size_class].append(_DeferredAnswer(route, payload, correlation, self.peer_session))
 
     async def _send_deferred(self, priority: int, size_class: _AnswerSize) -> None:
         answers = self.queues[priority, size_class]
@@ -111,7 +108,7 @@ class AnswerSender:
 
     def _is_awaited(self, answer: _DeferredAnswer) -> bool:
         """Whether the request's session is still current. In a new session, the same number means another request."""
-        return answer.request_session == self._peer_session
+        return answer.request_session == self.peer_session
 
     async def _send_without_credit(self, answer: _DeferredAnswer, priority: int) -> None:
         """Send an answer as fast as the congestion window allows.

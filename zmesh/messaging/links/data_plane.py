@@ -100,5 +100,5 @@ class DataPlane:
 
     def set_incarnation(self, incarnation: int) -> None:
         """Continue as if this node had been restarted: every session with a peer restarts."""
-        self.runtime.set_incarnation(incarnation)
+        self.runtime.incarnation = incarnation
         self.links.set_incarnation(reason=f"node {self.runtime.node_id} has reset all its sessions, as after a restart")

@@ -152,10 +152,10 @@ class RecordDispatcher:
         if kind is INTERLEAVED:
             return self._interleaved.deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
 
-        if kind in ABOUT_REQUESTS:
+        if kind in ABOUT_REQUESTS and not self._access_check.is_empty:
             # If the request still awaits authorization, these records must wait behind it.
-            waiting = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-            if waiting:
+            waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+            if waiting is not None:
                 return waiting
         self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
         return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)

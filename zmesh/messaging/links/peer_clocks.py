@@ -9,8 +9,7 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.system import CLOCK_TICK_S
 from zmesh.messaging.links.link import NO_RECORD, Link
-from zmesh.messaging.protocol.control_codec import AskOutcome
-from zmesh.messaging.protocol.frames import Frame, ReceivedFrame
+from zmesh.messaging.protocol.frames import ReceivedFrame
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.socket_waits import JITTER_S
 from zmesh.security.protocol.chains import show_span
@@ -45,7 +44,7 @@ class OwnClock:
         if abs(offset_s - self._offset_s) >= MIN_STEP_S:
             for node_id, link in self._links.items():
                 if link.knows_peer_session and node_id not in self._dead:
-                    link.append_control(AskOutcome(NO_RECORD))
+                    link.request_outcome(NO_RECORD)
         self._offset_s = offset_s
         return self._runtime.timers.next_idle_check(now)
 
@@ -59,11 +58,10 @@ class PeerClocks:
         # This maps each peer whose clock differs to its *skew*: how far that clock is ahead of the local one.
         self.skews_ms: dict[str, int] = {}
 
-    def compare(self, node_id: str, frame: Frame) -> None:
+    def compare(self, node_id: str, frame: ReceivedFrame) -> None:
         """Estimate a peer's skew from a frame's timestamp, and begin or end the incident about it."""
         # A frame may be sent well after it was stamped. Its age must not count as a difference between the clocks.
-        age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
-        ahead_ms = frame.timestamp + age_ms - self._runtime.wall_ms()
+        ahead_ms = frame.timestamp + frame.age_ms - self._runtime.wall_ms()
         if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
             self.forget(node_id)
         elif node_id not in self.skews_ms:
@@ -86,7 +84,7 @@ class PeerClocks:
             if link is None:
                 self.forget(node_id)
             elif link.is_idle():
-                link.append_control(AskOutcome(NO_RECORD))
+                link.request_outcome(NO_RECORD)
         return now if self.skews_ms else inf
 
     def _report(self) -> None:

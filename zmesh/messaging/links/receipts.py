@@ -34,6 +34,7 @@ from zmesh.messaging.outbox import DeliveryProgress, Origin, Outbox
 from zmesh.messaging.protocol.control_codec import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.waiters import fail_all
 
 # This outcome means that the receiver's log of lost messages no longer reaches back to the message.
 FORGOTTEN: Final = "forgotten"
@@ -254,9 +255,7 @@ class DeliveryStatus:
         for listener in self.listeners:
             listener.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
-            for future in futures:
-                if not future.done():
-                    future.set_exception(type(error)(*error.args))
+            fail_all(futures, error)
 
 
 class OutcomeReporter:

@@ -16,7 +16,7 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.backpressure import FullMailbox
 from zmesh.messaging.protocol.control_codec import AllowanceUpdate
-from zmesh.messaging.waiters import WaitingSender, wake_all
+from zmesh.messaging.waiters import WaitingSender, fail_all, wake_all
 
 # A peer can report this many full mailboxes, which is as many agents as a node may have.
 MAX_FULL_MAILBOXES: Final = 10_000
@@ -85,13 +85,9 @@ class FullMailboxes:
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all waiting senders, because the session is over."""
-        full_mailboxes = list(outbox.full_mailboxes.values())
+        for full_mailbox in outbox.full_mailboxes.values():
+            fail_all([waiter.future for waiter in full_mailbox.free()], error)
         outbox.full_mailboxes.clear()
-        for full_mailbox in full_mailboxes:
-            for waiter in full_mailbox.free():
-                if not waiter.future.done():
-                    # Each sender gets a copy of the error, so that their tracebacks stay separate.
-                    waiter.future.set_exception(type(error)(*error.args))
 
 
 def _hold(full_mailbox: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:

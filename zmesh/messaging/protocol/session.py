@@ -290,11 +290,6 @@ class ReceiveSession:
         # An acknowledgement must be sent by this time. None means that there is nothing to acknowledge.
         self.ack_at: float | None = None
 
-    @property
-    def limit(self) -> int:
-        """The absolute offset up to which the peer may send."""
-        return self.consumed_bytes + self.window
-
     def receive(self, now: float, first: int, count: int, size: int, ack_delay_s: float = ACK_DELAY_S) -> Verdict:
         """Decide what to do with a frame. Raises ``ProtocolViolation`` if it overlaps records already received."""
         if first == self.expected:
@@ -349,7 +344,10 @@ class ReceiveSession:
         return self.ack_at is not None and now >= self.ack_at
 
     def take_ack(self) -> tuple[int, int, bool]:
-        """Return ``(ack, limit, rewind)`` for a frame that is about to be sent, and stop the acknowledgement timer."""
+        """Return ``(ack, limit, rewind)`` for a frame that is about to be sent, and stop the acknowledgement timer.
+
+        ``limit`` is the absolute offset up to which the peer may send.
+        """
         rewind = self._wants_rewind
         self._wants_rewind = False
         self._unreported_bytes = 0
@@ -384,13 +382,12 @@ class Reassembly:
     then begins with its first chunk.
     """
 
-    __slots__ = ("_buffer", "_max_message_bytes", "_total", "abandoned")
+    __slots__ = ("_buffer", "_max_message_bytes", "_total")
 
     def __init__(self, max_message_bytes: int) -> None:
         self._max_message_bytes = max_message_bytes
         self._buffer = BytesIO()
         self._total = 0  # The unfinished message will have this many bytes.
-        self.abandoned = 0  # Senders have given up this many messages before their last chunk.
 
     @property
     def held_bytes(self) -> int:
@@ -418,8 +415,6 @@ class Reassembly:
             # A message in one piece may arrive between the chunks of another message.
             return chunk
         if offset == 0:
-            if self._buffer.tell():
-                self.abandoned += 1
             self._buffer = BytesIO()
             self._total = total
         buffer = self._buffer

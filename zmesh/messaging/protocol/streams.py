@@ -32,20 +32,11 @@ class StreamSink:
         self.taken_items = 0
         self._window_items = window_items
         self._window_bytes = window_bytes
-        self._held_items = self._held_bytes = 0
+        # These count the items that were received and not taken yet.
+        self.held_items = self._held_bytes = 0
         # Credit applies to one attempt, so these two counters restart with each.
         self._received_items = self._received_bytes = 0
         self._granted = StreamCredit(0, 0)
-
-    @property
-    def held_items(self) -> int:
-        """The number of items received and not taken yet."""
-        return self._held_items
-
-    @property
-    def held_bytes(self) -> int:
-        """The size of the items received and not taken yet."""
-        return self._held_bytes
 
     def begin(self) -> StreamCredit:
         """Begin a new attempt at ``offset``. Returns its credit."""
@@ -63,14 +54,14 @@ class StreamSink:
             )
         self._received_items += 1
         self._received_bytes += size
-        self._held_items += 1
+        self.held_items += 1
         self._held_bytes += size
         self.offset += 1
 
     def take(self, size: int) -> StreamCredit | None:
         """Count the oldest item as taken. Returns new credit once half of the window is free."""
         self.taken_items += 1
-        self._held_items -= 1
+        self.held_items -= 1
         self._held_bytes -= size
         possible = self._allowed_credit()
         more_items = possible.items - self._granted.items
@@ -83,7 +74,7 @@ class StreamSink:
     def _allowed_credit(self) -> StreamCredit:
         """The credit that the window allows; never less than was granted before."""
         return StreamCredit(
-            max(self._granted.items, self._received_items + self._window_items - self._held_items),
+            max(self._granted.items, self._received_items + self._window_items - self.held_items),
             max(self._granted.size, self._received_bytes + self._window_bytes - self._held_bytes),
         )
 

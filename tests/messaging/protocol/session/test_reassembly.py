@@ -67,14 +67,14 @@ def test_a_chunk_without_a_beginning_is_refused(reassembly: Reassembly) -> None:
 def test_a_message_given_up_is_dropped_when_the_next_begins(reassembly: Reassembly) -> None:
     reassembly.receive(6, 0, b"ab")
     assert reassembly.receive(4, 0, b"AB") is None
-    assert reassembly.abandoned == 1
+    assert reassembly.held_bytes == 2
     assert reassembly.receive(4, 2, b"CD") == b"ABCD"
 
 
 def test_a_whole_message_may_come_between_the_chunks_of_another(reassembly: Reassembly) -> None:
     reassembly.receive(6, 0, b"ab")
     assert reassembly.receive(2, 0, b"xy") == b"xy"
-    assert (reassembly.abandoned, reassembly.held_bytes) == (0, 2)
+    assert reassembly.held_bytes == 2
     assert reassembly.receive(6, 2, b"cdef") == b"abcdef"
 
 

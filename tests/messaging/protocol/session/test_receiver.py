@@ -110,7 +110,6 @@ def test_the_limit_is_what_handlers_have_let_go_of_and_the_window(session: Recei
     session.receive(0.0, 1, 1, 300)
     assert take(session)[1] == WINDOW
     session.consumed(0.0, 120)
-    assert session.limit == WINDOW + 120
     assert take(session)[1] == WINDOW + 120
 
 
