@@ -14,7 +14,16 @@ from zmesh.errors import ProtocolViolation
 from zmesh.messaging.links.inbound_session import MAX_PINNED_BUNDLES
 from zmesh.messaging.links.large_payloads import BUNDLED_BYTES, BURST_AFTER, BURST_FRAME_BYTES
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
+from zmesh.messaging.protocol.frames import (
+    FLAG_ACK_NOW,
+    BundleFrame,
+    Frame,
+    Kind,
+    RecordGroup,
+    decode_frame,
+    encode,
+    extended,
+)
 
 SIZE = 20_000
 
@@ -101,7 +110,9 @@ def test_only_a_peer_that_accepts_bundles_of_this_session_gets_them(session: int
         link = bench.send(b"first")
         bench.cables[0].plug_in()
         ack = Frame(PROTOCOL_VERSION, 5, session, 0, 2, 1 << 20, 0, 0, [])
-        bench.plane.links.receive_frame("b", encode(ack if bundle is None else with_bundle(ack, bundle)), None)
+        bench.plane.links.receive_frame(
+            "b", encode(ack if bundle is None else extended(ack, BundleFrame, bundle=bundle)), None
+        )
         for _ in range(3 * BURST_AFTER):
             await link.send_large(Route(link, Kind.MESSAGE, 9, 7, 1, 1, 0), bytes(SIZE))
         link.flush()
@@ -153,7 +164,9 @@ def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, rea
     async def steps(bench: Bench) -> None:
         frame = Frame(PROTOCOL_VERSION, 5, 0, 1, 1, 0, 0, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"", b""])])
         with pytest.raises(ProtocolViolation) as refused:
-            bench.plane.links.receive_frame("b", encode(with_bundle(frame, sizes)), bytes(attached) or None)
+            bench.plane.links.receive_frame(
+                "b", encode(extended(frame, BundleFrame, bundle=sizes)), bytes(attached) or None
+            )
         assert refused.value.reason == reason
         assert bench.plane.links.link_to_node("b").received_below == 1
 
@@ -168,7 +181,7 @@ def test_each_agent_is_charged_for_its_own_part_of_a_large_frame() -> None:
             RecordGroup(Kind.MESSAGE, 8, 7, 1, 1, 0, [b"small"] * 99),
         ]
         size = 1 << 18
-        frame = with_bundle(Frame(PROTOCOL_VERSION, 5, 0, 1, 1, 0, 0, 0, runs), [size])
+        frame = BundleFrame(PROTOCOL_VERSION, 5, 0, 1, 1, 0, 0, 0, runs, bundle=[size])
         bench.plane.links.receive_frame("b", encode(frame), bytes(size))
         assert bench.plane.mailboxes[9].backlog.first().credit_bytes >= size
 

@@ -24,17 +24,10 @@ from typing import Any, Final, Protocol
 
 from zmesh.base.limits import FRAME_BYTES
 from zmesh.base.model import MessagePriority
-from zmesh.errors import ProtocolViolation
 from zmesh.messaging.links.dispatcher import ANSWER_KINDS, RecordDispatcher
 from zmesh.messaging.losses import REQUEST_KINDS
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import (
-    SEALED,
-    Kind,
-    ReceivedFrame,
-    RecordGroup,
-    record_count,
-)
+from zmesh.messaging.protocol.frames import SEALED, Kind, ReceivedFrame, RecordGroup, invalid_frame, record_count
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
     ACK_DELAY_S,
@@ -275,12 +268,9 @@ class InboundSession:
         """Split ``attachment`` into payloads, and assign them to the frame's records. Raises ``ProtocolViolation``."""
         sizes = frame.bundle
         if not sizes:
-            raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload belongs to no message")
+            raise invalid_frame("an attached payload belongs to no message")
         if sum(sizes) != len(attachment):
-            raise ProtocolViolation(
-                "malformed_frame",
-                "invalid frame: the size of a message bundle differs from the size of its attached payload",
-            )
+            raise invalid_frame("the size of a message bundle differs from the size of its attached payload")
         if max(sizes) > self._runtime.max_message_bytes:
             # Some kinds of records are batches, which may exceed the limit. So check each size together with its kind.
             kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)

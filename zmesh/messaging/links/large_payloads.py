@@ -26,7 +26,14 @@ from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.messaging.links.dispatcher import ANSWER_KINDS
 from zmesh.messaging.outbox import Label, Outbox, Route
-from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, RecordGroup, of_job, traced, with_encoding
+from zmesh.messaging.protocol.frames import (
+    FLAG_ACK_NOW,
+    RecordGroup,
+    TracedRecordGroup,
+    extended,
+    of_job,
+    with_encoding,
+)
 from zmesh.messaging.protocol.session import SendSession
 from zmesh.messaging.waiters import PriorityLock
 from zmesh.transport.interfaces import Transport
@@ -271,7 +278,7 @@ class LargePayloadSender:
             record_group.timestamps = [timestamp]
         # Add the optional fields: tracing headers, the encoding, and the flag that marks the work of a job.
         if route.trace is not None:
-            record_group = traced(record_group, route.trace)
+            record_group = extended(record_group, TracedRecordGroup, trace=route.trace)
         record_group = with_encoding(record_group, route.encoding)
         if route.is_job_work:
             record_group = of_job(record_group)

@@ -15,12 +15,14 @@ cost no bytes. A receiver always decodes to the last class of the chain.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import pairwise
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import astuple
 
 from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import (
@@ -66,8 +68,14 @@ _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
 # These are trace context headers, such as "traceparent".
 TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]
 
+T = TypeVar("T")
 
 encode = msgspec.msgpack.Encoder().encode
+
+
+def extended(original: msgspec.Struct, subclass: Callable[..., T], **fields: object) -> T:
+    """Return a copy of a frame or record group as an instance of ``subclass``, which adds these optional fields."""
+    return subclass(*astuple(original), **fields)
 
 
 # -- records -----------------------------------------------------------------------------------------------------------
@@ -178,7 +186,7 @@ class JobRecordGroup(EncodedRecordGroup):
 
 def of_job(record_group: RecordGroup) -> JobRecordGroup:
     """Return a copy of the record group that is flagged as the work of a job."""
-    flagged = JobRecordGroup(*msgspec.structs.astuple(record_group))
+    flagged = JobRecordGroup(*astuple(record_group))
     flagged.is_job_work = True
     return flagged
 
@@ -187,16 +195,9 @@ def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
     """Return a copy of the record group that is tagged with ``encoding``. The default encoding needs no copy."""
     if not encoding:
         return record_group
-    encoded = EncodedRecordGroup(*msgspec.structs.astuple(record_group))
+    encoded = EncodedRecordGroup(*astuple(record_group))
     encoded.encoding = encoding
     return encoded
-
-
-def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGroup:
-    """Return a copy of the record group that carries the given trace headers."""
-    traced_group = TracedRecordGroup(*msgspec.structs.astuple(record_group))
-    traced_group.trace = headers
-    return traced_group
 
 
 def trace_of(record_group: msgspec.Struct) -> TraceHeaders | None:
@@ -327,27 +328,6 @@ class ReceivedFrame(OpeningFrame):
     record_groups: list[JobRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
 
-def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
-    """Return a copy of the frame with ``bundle`` set to ``sizes``, the sizes of the attached payloads."""
-    bundled = BundleFrame(*msgspec.structs.astuple(frame))
-    bundled.bundle = sizes
-    return bundled
-
-
-def with_recent_agents(frame: Frame, recent_agents: RecentAgents) -> RegistrationFrame:
-    """Return a copy of the frame that names this node's newest agents."""
-    naming = RegistrationFrame(*msgspec.structs.astuple(frame))
-    naming.recent_agents = recent_agents
-    return naming
-
-
-def with_receiver_incarnation(frame: Frame, incarnation: int) -> OpeningFrame:
-    """Return a copy of the frame that only the receiver's process with this incarnation accepts."""
-    opening = OpeningFrame(*msgspec.structs.astuple(frame))
-    opening.receiver_incarnation = incarnation
-    return opening
-
-
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _elements_decoder = LateDecoder(list[msgspec.Raw])
 _AGE_INDEX: Final = BundleFrame.__struct_fields__.index("age_ms")
@@ -413,6 +393,18 @@ _KINDS_WITH_CORRELATIONS: Final = frozenset(
 _HAS_CORRELATIONS: Final = tuple(kind in _KINDS_WITH_CORRELATIONS for kind in range(max(Kind) + 1))
 
 
+def invalid_frame(flaw: str) -> ProtocolViolation:
+    return ProtocolViolation("malformed_frame", f"invalid frame: {flaw}")
+
+
+def _decode_part(decoder: LateDecoder[T], data: bytes | memoryview, description: str) -> T:
+    """Decode something that a frame has carried as bytes. Raises ``ProtocolViolation``."""
+    try:
+        return decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"invalid {description}: {error}") from None
+
+
 def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
     """Decode a frame, and check that its parts are consistent. Raises only ``ProtocolViolation``."""
     try:
@@ -441,13 +433,10 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
 
 def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
     """Return the error for a frame that could not be decoded. If the protocol version differs, the error says so."""
-    try:
+    with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # Not even the version may be readable.
         version = _version_decoder.decode(data).version
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        # Not even the version can be read.
-        return ProtocolViolation("malformed_frame", str(error))
-    if version != PROTOCOL_VERSION:
-        return _wrong_version(version)
+        if version != PROTOCOL_VERSION:
+            return _wrong_version(version)
     return ProtocolViolation("malformed_frame", str(error))
 
 
@@ -460,48 +449,42 @@ def _wrong_version(version: int) -> ProtocolViolation:
 
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
-        raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
+        raise invalid_frame(f"unknown flags {frame.flags:#x}")
     # In a probe, and in a frame with only repairs, ``first`` refers to earlier records.
     has_only_repairs = frame.repairs is not None and not frame.record_groups
     must_have_records = frame.first != 0 and not (frame.flags & FLAG_PROBE or has_only_repairs)
     if bool(frame.record_groups) != must_have_records:
-        raise ProtocolViolation(
-            "malformed_frame",
-            "invalid frame: it has records but no sequence number, or a sequence number but no records",
-        )
+        raise invalid_frame("it has records but no sequence number, or a sequence number but no records")
     only_announces_bundles = not frame.bundle and not frame.record_groups
     if frame.bundle is not None and not only_announces_bundles:
         # Each bundled payload needs an empty placeholder among the frame's first records.
         payloads = [payload for record_group in frame.record_groups for payload in record_group.payloads]
         placeholders = payloads[: len(frame.bundle)]
         if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
-            raise ProtocolViolation("malformed_frame", "invalid frame: its attached payloads do not match its messages")
+            raise invalid_frame("its attached payloads do not match its messages")
 
 
 def _check_columns(record_group: MultiTraceRecordGroup, group_count: int) -> None:
     if record_group.part is not None:
         _check_part(record_group, group_count)
     elif not record_group.payloads:
-        raise ProtocolViolation("malformed_frame", "invalid frame: it contains an empty batch of messages")
+        raise invalid_frame("it contains an empty batch of messages")
     for column in (record_group.ids, record_group.timestamps, record_group.parents):
         if column is not None and len(column) != record_count(record_group):
-            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
+            raise invalid_frame("the columns of a batch have different lengths")
 
 
 def _check_correlations(record_group: RecordGroup) -> None:
     correlations = record_group.correlations
     if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
-        raise ProtocolViolation(
-            "malformed_frame",
-            "invalid frame: a correlation id is missing from a request or reply, or present in another kind of record",
-        )
+        raise invalid_frame("a correlation id is missing from a request or reply, or present in another kind of record")
     if record_group.kind is _INTERLEAVED:
         _check_interleaved(record_group, correlations)
     elif len(correlations) != (len(record_group.payloads) or 1):
         # The ``or 1`` covers a single large record, whose payload is the frame's attachment.
-        raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
+        raise invalid_frame("the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
-        raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
+        raise invalid_frame("a stream request has a negative offset")
 
 
 def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
@@ -509,23 +492,19 @@ def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
     is_complete = 0 < count <= len(record_group.payloads) and not surplus
     # Every third number is a message type, and sealed messages cannot be interleaved.
     if not is_complete or min(addresses) < 0 or max(addresses[2::ADDRESS_FIELDS]) >= SEALED:
-        raise ProtocolViolation("malformed_frame", "invalid frame: interleaved messages have invalid addresses")
+        raise invalid_frame("interleaved messages have invalid addresses")
     if record_group.ttl_ms or record_group.ids or record_group.timestamps or trace_of(record_group):
-        raise ProtocolViolation(
-            "malformed_frame", "invalid frame: interleaved messages have a TTL, ids, timestamps or a trace"
-        )
+        raise invalid_frame("interleaved messages have a TTL, ids, timestamps or a trace")
 
 
 def _check_part(record_group: RecordGroup, group_count: int) -> None:
     total, offset = record_group.part or (0, 0)
     if record_group.payloads or offset >= total:
-        raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
+        raise invalid_frame("an attached payload lies outside its message")
     if group_count > 1:
         # If several record groups could refer to one attached payload, each would get a copy. A malicious frame could
         # then exhaust this node's memory.
-        raise ProtocolViolation(
-            "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
-        )
+        raise invalid_frame("a message with an attached payload must be alone in its frame")
 
 
 # -- frames of published messages --------------------------------------------------------------------------------------
@@ -623,14 +602,14 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     count = 0
     for record_group in frame.record_groups:
         if not record_group.payloads:
-            raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
+            raise invalid_frame("a publish frame contains no messages")
         if record_group.keys is not None and len(record_group.keys) != len(record_group.payloads):
-            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
+            raise invalid_frame("the columns of a batch have different lengths")
         count += len(record_group.payloads)
     if not count:
-        raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
+        raise invalid_frame("a publish frame contains no messages")
     if frame.options is not None and count != 1:
-        raise ProtocolViolation("malformed_frame", "invalid frame: broadcast options in a frame with several messages")
+        raise invalid_frame("broadcast options in a frame with several messages")
     return frame
 
 
@@ -686,10 +665,7 @@ def encode_retained(topic: bytes, page: RetainedPage) -> bytes:
 
 def decode_retained(data: bytes | memoryview) -> RetainedPage:
     """Decode a page of retained messages. The caller must strip the group prefix. Raises ``ProtocolViolation``."""
-    try:
-        page = _retained_decoder.decode(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid page of retained messages: {error}") from None
+    page = _decode_part(_retained_decoder, data, "page of retained messages")
     if page.version != PROTOCOL_VERSION:
         raise ProtocolViolation(
             "wrong_version",
@@ -739,10 +715,7 @@ def encodable(text: str) -> str:
 
 def decode_failure(payload: bytes) -> tuple[str, str]:
     """Decode the payload of a FAILURE record to ``(error_type, error_text)``. Raises ``ProtocolViolation``."""
-    try:
-        failure = _failure_decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid failure record: {error}") from None
+    failure = _decode_part(_failure_decoder, payload, "failure record")
     return failure.error_type, failure.error_text
 
 
@@ -771,15 +744,12 @@ def encode_credit(items: int, size: int) -> bytes:
 
 def decode_credit(payload: bytes) -> Credit:
     """Decode the payload of a CREDIT record. Raises ``ProtocolViolation``."""
-    try:
-        return _credit_decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid flow-control credit record: {error}") from None
+    return _decode_part(_credit_decoder, payload, "flow-control credit record")
 
 
 def encode_progress(fraction: float | None, text: str) -> bytes:
     """Encode the payload of a PROGRESS record that reports a handler's progress."""
-    return encode(Progress(fraction, text.encode("utf-8", "replace").decode()[:MAX_PROGRESS_CHARS]))
+    return encode(Progress(fraction, encodable(text)[:MAX_PROGRESS_CHARS]))
 
 
 def checked_progress(fraction: float | None, text: str) -> bytes:
@@ -795,10 +765,7 @@ def decode_progress(payload: bytes) -> Progress | None:
     """Decode the payload of a PROGRESS record; None if it is empty. Raises ``ProtocolViolation``."""
     if not payload:
         return None
-    try:
-        return _progress_decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid progress record: {error}") from None
+    return _decode_part(_progress_decoder, payload, "progress record")
 
 
 def encode_watch(interval_ms: int) -> bytes:
@@ -807,7 +774,4 @@ def encode_watch(interval_ms: int) -> bytes:
 
 def decode_watch(payload: bytes) -> int:
     """Decode the payload of a WATCH record: the interval of PROGRESS records in ms. Raises ``ProtocolViolation``."""
-    try:
-        return _watch_decoder.decode(payload).interval_ms
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid watch record: {error}") from None
+    return _decode_part(_watch_decoder, payload, "watch record").interval_ms
