@@ -237,3 +237,24 @@ async def test_the_last_messages_of_an_agent_arrive_although_a_replacement_has_i
         await mesh.until(lambda: desk.network.registry.agent(ROBOT).node_id == "new", 3)
     await stopping
     await mesh.until(lambda: handler.got == [0, 1], 5)
+
+
+@pytest.mark.parametrize("ending", [normally, by_closing])
+@directed
+async def test_last_messages_outlast_an_outage_in_which_their_sender_was_replaced(mesh, ending):
+    desk = await mesh.node("desk")
+    await desk.agent(1, handler=(handler := Handler()))
+    await (await mesh.node("crashed", voter=False)).agent(ROBOT)
+    robot = await mesh.node("robot", voter=False)
+    agent = await robot.agent(ROBOT)
+    await asyncio.sleep(1)
+    mesh.kill("crashed")
+    await robot.call(agent.request, 1, b"0", wait_for_ready=True)
+    new = await mesh.node("new", voter=False)
+    with mesh.partition("robot"):
+        await robot.call(agent.send, 1, b"1")
+        stopping = asyncio.create_task(stop(robot, ending))
+        await new.agent(ROBOT)
+        await asyncio.sleep(8)
+    await stopping
+    await mesh.until(lambda: handler.got == [0, 1], 10)
