@@ -41,6 +41,7 @@ class Outages:
         self._clock = plane.runtime.clock
         self._access = plane.runtime.access
         self._requests = plane.requests
+        self._node_id = plane.runtime.node_id
         self._registry = registry
         self._rpc = rpc
         self._absence_s = resume_window_s + MAX_ABSENCE_S
@@ -97,6 +98,9 @@ class Outages:
         pattern, _ = queue
 
         def is_allowed(node_id: str, _agent_id: int) -> bool:
+            # While this node leaves, its own members take no more messages.
+            if node_id == self._node_id and self._registry.table.is_leaving(node_id):
+                return False
             return self._access.enforced is None or self._access.is_granted(node_id, Act.SUBSCRIBE, pattern)
 
         members = self._registry.members(queue, is_allowed)
