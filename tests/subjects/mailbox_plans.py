@@ -1,6 +1,8 @@
 """The plans of the subject ``mailboxes``: who sends what, how the receiver handles it, and what goes wrong meanwhile.
 
-As in ``topic_plans.py``, quantities are drawn on a logarithmic scale.
+Most plans are about ttls, priorities and overflow. The others stop the receiver, balance work between it and a spare
+node, or let a planner send everything before it reads. As in ``topic_plans.py``, quantities are drawn on a logarithmic
+scale.
 """
 
 from __future__ import annotations
@@ -12,9 +14,11 @@ from typing import Final
 from msgspec import Struct
 
 from tests.subjects.topic_plans import FaultPlan, Trouble, log_uniform, rounded
-from zmesh import MessagePriority, Overflow
+from zmesh import Choice, MessagePriority, Overflow
 
 RECEIVER: Final = "robot"
+# This node has an agent with the receiver's capability, which takes no time. It also runs the replacements.
+SPARE: Final = "spare"
 SIZES: Final = (10, 500_000)
 TTLS_MS: Final = (50, 30_000)
 CALLS_S: Final = (0.02, 2.0)
@@ -29,6 +33,8 @@ MAX_MESSAGES: Final = 200
 MAX_BYTES: Final = 12_000_000
 # Neither the handlers nor a slow link need much longer than this for the messages of a flow.
 MAX_WORK_S: Final = 20.0
+# An unread mailbox grows to this size while its own agent waits in ``send``.
+UNREAD_BYTES: Final = 64 * 2**20
 
 
 class Kind(enum.StrEnum):
@@ -39,6 +45,11 @@ class Kind(enum.StrEnum):
     BROADCAST = "broadcasts"
     # The messages of a group have no ttl.
     GROUP = "group messages"
+    # These go to a capability, which the receiver's agents share with the spare one.
+    WORK = "tasks"
+
+
+ADDRESSED: Final = (Kind.MESSAGE, Kind.REQUEST, Kind.BROADCAST, Kind.GROUP)
 
 
 class Style(enum.StrEnum):
@@ -51,6 +62,35 @@ class Style(enum.StrEnum):
     AWAITS_FIRST = "a coroutine that awaits, and then computes"
     SLEEPS = "a coroutine that sleeps"
     LOOP = "a loop that blocks"
+
+
+class Stop(enum.StrEnum):
+    """How the receiver stops. After ``close`` and ``drain``, its program ends normally."""
+
+    END = "normal end"
+    CLOSE = "close"
+    DRAIN = "drain"
+    CTRL_C = "Ctrl-C"
+    SIGTERM = "SIGTERM"
+
+
+class StopPlan(Struct, frozen=True):
+    """The receiver stops ``at_s`` after the first message."""
+
+    how: Stop
+    at_s: float
+    # From the stop on, a task that nobody cancels publishes to the spare node at this interval.
+    background_interval_s: float | None = None
+    # The spare node registers the receiver's ids this long after the stop was due, which can be negative.
+    replaced_after_s: float | None = None
+
+    def __str__(self) -> str:
+        parts = [f"{self.how} at {self.at_s:g} s"]
+        if self.background_interval_s is not None:
+            parts.append(f"a background event per {self.background_interval_s:g} s")
+        if self.replaced_after_s is not None:
+            parts.append(f"replaced after {self.replaced_after_s:g} s")
+        return ", ".join(parts)
 
 
 class Flow(Struct, frozen=True):
@@ -102,10 +142,19 @@ class Plan(Struct, frozen=True):
     link_bytes_per_s: float | None = None
     clocks: tuple[ClockPlan, ...] = ()
     faults: tuple[FaultPlan, ...] = ()
+    stop: StopPlan | None = None
+    choice: Choice = Choice.ROUND_ROBIN
+    # If set, each call sends back a result of this size, which the sender reads only after it has sent everything.
+    result_size: int | None = None
+
+    @property
+    def has_spare(self) -> bool:
+        return self.stop is not None or any(flow.kind is Kind.WORK for flow in self.flows)
 
     @property
     def nodes(self) -> list[str]:
-        return list(dict.fromkeys([RECEIVER, *(flow.node for flow in self.flows)]))
+        spares = [SPARE] if self.has_spare else []
+        return list(dict.fromkeys([RECEIVER, *(flow.node for flow in self.flows), *spares]))
 
     def __str__(self) -> str:
         calls = f"{self.style} for {self.call_s:g} s after {self.quick_calls} quick calls"
@@ -115,11 +164,71 @@ class Plan(Struct, frozen=True):
             f"links {self.link_bytes_per_s / 125_000:.3g} Mbit/s" if self.link_bytes_per_s else "",
             *map(str, self.clocks),
             *map(str, self.faults),
+            str(self.stop or ""),
+            f"tasks go by {self.choice.name}" if self.has_spare else "",
+            f"results of {self.result_size:,} B" if self.result_size else "",
         ]
         return "; ".join(filter(None, parts))
 
 
 def draw_plan(rng: random.Random) -> Plan:
+    plan = _draw_busy_plan(rng)
+    others = (_draw_stop_plan, _draw_balancing_plan, _draw_planner_plan, _draw_loop_plan)
+    (draw_other,) = rng.choices((None, *others), weights=(50, 30, 7, 7, 6))
+    return plan if draw_other is None else draw_other(rng)
+
+
+def _draw_stop_plan(rng: random.Random) -> Plan:
+    """The backlog at the stop takes from much less than the limits of a stop to more than the grace period."""
+    call_s = log_uniform(rng, *CALLS_S)
+    span_s = log_uniform(rng, 1.0, 12.0)
+    flows = []
+    for _ in range(rng.randint(1, 3)):
+        count = round(log_uniform(rng, 8, min(MAX_MESSAGES / 2, 2 * MAX_WORK_S / call_s)))
+        burst = rng.choice((1, 1, round(log_uniform(rng, 2, count)), count))
+        kind = rng.choice((Kind.MESSAGE, Kind.MESSAGE, Kind.WORK, Kind.WORK, Kind.REQUEST))
+        size = round(log_uniform(rng, SIZES[0], MAX_BYTES // count // 4))
+        interval_s = rounded(span_s * burst / count)
+        flows.append(Flow(kind, count, rng.choice(("s0", "s0", "s1")), size, burst=burst, interval_s=interval_s))
+    stop = StopPlan(
+        rng.choice(list(Stop)),
+        at_s=rounded(rng.uniform(0.1, span_s / 2)),
+        background_interval_s=rng.choice((None, log_uniform(rng, 0.02, 0.2))),
+        replaced_after_s=rng.choice((None, -log_uniform(rng, 0.1, 1.0), log_uniform(rng, 0.01, 8.0))),
+    )
+    style = rng.choice((Style.PLAIN, *Style))
+    return Plan(tuple(flows), style, call_s, agents=rng.choice((1, 1, 2)), stop=stop)
+
+
+def _draw_balancing_plan(rng: random.Random) -> Plan:
+    """Tasks come evenly, and several times faster than the receiver could handle them."""
+    call_s = log_uniform(rng, 0.05, 1.0)
+    interval_s = rounded(call_s / log_uniform(rng, 2, 10))
+    senders = ("s0", "s1", "s2")[: rng.randint(1, 3)]
+    flows = tuple(Flow(Kind.WORK, MAX_MESSAGES // 2, node, interval_s=interval_s) for node in senders)
+    style = rng.choice((Style.PLAIN, Style.COMPUTES, Style.COMPUTES_FIRST, Style.LOOP))
+    return Plan(flows, style, call_s, choice=Choice.LEAST_OUTSTANDING)
+
+
+def _draw_planner_plan(rng: random.Random) -> Plan:
+    """The tasks exceed every window, so that the planner waits in ``send``. Their results may exceed the limit."""
+    count = round(log_uniform(rng, 100, MAX_MESSAGES))
+    results_bytes = rng.choice((log_uniform(rng, 0.05, 1.0), rng.uniform(0.7, 2.5))) * UNREAD_BYTES
+    size = round(log_uniform(rng, 1, 3) * MAX_BYTES / count)
+    flow = Flow(Kind.MESSAGE, count, rng.choice(("s0", "s0", RECEIVER)), size, burst=count)
+    call_s = rng.choice((0.0, log_uniform(rng, 0.001, 0.1)))
+    return Plan((flow,), rng.choice((Style.LOOP, Style.SLEEPS)), call_s, result_size=round(results_bytes / count))
+
+
+def _draw_loop_plan(rng: random.Random) -> Plan:
+    """Urgent messages come while a loop that blocks has a backlog, which few of the busy plans reach."""
+    call_s = log_uniform(rng, *CALLS_S)
+    count = round(log_uniform(rng, 8, min(MAX_MESSAGES, MAX_WORK_S / call_s)))
+    bulk = Flow(rng.choice(ADDRESSED), count, rng.choice(("s0", "s1", RECEIVER)), burst=count)
+    return Plan((bulk, _draw_urgent(rng, count * call_s / 2)), Style.LOOP, call_s, agents=rng.choice((1, 2)))
+
+
+def _draw_busy_plan(rng: random.Random) -> Plan:
     call_s = log_uniform(rng, *CALLS_S) if rng.random() < 0.8 else 0.0
     max_count = min(MAX_MESSAGES, round(MAX_WORK_S / call_s)) if call_s else MAX_MESSAGES
     span_s = log_uniform(rng, 0.2, MAX_WORK_S)
@@ -144,7 +253,7 @@ def draw_plan(rng: random.Random) -> Plan:
 
 
 def _draw_bulk(rng: random.Random, max_count: int, span_s: float) -> Flow:
-    kind = rng.choice((Kind.MESSAGE, *Kind))
+    kind = rng.choice((Kind.MESSAGE, *ADDRESSED))
     count = round(log_uniform(rng, 8, max_count))
     burst = rng.choice((1, 1, round(log_uniform(rng, 2, count))))
     max_size = min(SIZES[1], MAX_BYTES // count)
@@ -163,7 +272,7 @@ def _draw_bulk(rng: random.Random, max_count: int, span_s: float) -> Flow:
 
 
 def _draw_urgent(rng: random.Random, span_s: float) -> Flow:
-    kind = rng.choice((Kind.MESSAGE, *Kind))
+    kind = rng.choice((Kind.MESSAGE, *ADDRESSED))
     return Flow(
         kind,
         rng.randint(1, 3),

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from tests.subjects.mailbox_plans import Kind, Style, draw_plan
+from tests.subjects.mailbox_plans import ADDRESSED, UNREAD_BYTES, Stop, Style, draw_plan
 from tests.subjects.mailboxes import MailboxesSubject
 from tests.subjects.topic_plans import Trouble
 from zmesh import MessagePriority, Overflow
@@ -28,7 +28,7 @@ def test_seeds_that_have_failed_pass(seed: int) -> None:
 
 
 def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
-    plans = [draw_plan(World(seed).random("plan")) for seed in range(1000)]
+    plans = [draw_plan(World(seed).random("plan")) for seed in range(2000)]
     flows = [flow for plan in plans for flow in plan.flows]
     ranges = [
         ([flow.size for flow in flows], 11, 400_000),
@@ -37,6 +37,7 @@ def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
         ([plan.call_s for plan in plans if plan.call_s], 0.025, 1.8),
         ([plan.link_bytes_per_s for plan in plans if plan.link_bytes_per_s], 150_000, 100_000_000),
         ([clock.offset_s for plan in plans for clock in plan.clocks], -36_000, 36_000),
+        ([plan.result_size * plan.flows[0].count / UNREAD_BYTES for plan in plans if plan.result_size], 0.1, 2),
     ]
     for trouble in Trouble:
         ranges.append(([fault.for_s for plan in plans for fault in plan.faults if fault.trouble is trouble], 0.1, 90))
@@ -44,5 +45,6 @@ def test_the_seeds_of_a_soak_reach_the_ends_of_each_range() -> None:
         assert min(values) <= low
         assert max(values) >= high
     combinations = {(plan.style, plan.overflow, flow.kind) for plan in plans for flow in plan.flows}
-    assert combinations == set(itertools.product(Style, Overflow, Kind))
-    assert {(flow.kind, flow.priority) for flow in flows} == set(itertools.product(Kind, MessagePriority))
+    assert combinations >= set(itertools.product(Style, Overflow, ADDRESSED))
+    assert {(flow.kind, flow.priority) for flow in flows} >= set(itertools.product(ADDRESSED, MessagePriority))
+    assert {(plan.style, plan.stop.how) for plan in plans if plan.stop} == set(itertools.product(Style, Stop))
