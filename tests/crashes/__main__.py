@@ -49,6 +49,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     restart.add_argument("--together", action="store_true", help="restart a machine with three programs at once")
     restart.add_argument("--without", nargs="+", default=[], choices=FEATURES, help="features to leave out")
     restart.add_argument("--traffic", action="store_true", help="check messages during the stops; needs --simulated")
+    restart.add_argument("--small", action="store_true", help="with --traffic: replace one busy worker in each seed")
     driver = restart.add_mutually_exclusive_group()
     driver.add_argument("--simulated", action="store_true", help="use the simulator instead of real processes")
     driver.add_argument("--keep", type=Path, metavar="DIRECTORY", help="keep the homes and logs in this new directory")

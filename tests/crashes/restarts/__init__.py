@@ -10,5 +10,6 @@ A seed has the same steps with real processes and with ``--simulated``, but only
 Several real machines are network namespaces, which need root.
 
 With ``--simulated --traffic``, programs and whole machines stop gracefully while every kind of message is being sent.
-No message may be lost, repeated or reordered, QUORUM must keep working, and nothing may log a warning.
+No message may be lost, repeated or reordered, QUORUM must keep working, and nothing may log a warning. With
+``--small`` too, a seed stops or kills one worker with slow handlers, a backlog or a background task, and replaces it.
 """

@@ -13,6 +13,7 @@ from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.real_driver import run_real
 from tests.crashes.restarts.simulated_driver import run_simulated
 from tests.crashes.restarts.traffic import plan as traffic_plan
+from tests.crashes.restarts.traffic.small_plan import draw_small_plan
 from tests.crashes.restarts.traffic.trial import run_traffic
 from tests.crashes.restarts.trial import MACHINES, STEPS, Plan
 
@@ -34,13 +35,31 @@ def _run_traffic_seed(seed: int, options: argparse.Namespace) -> tuple[int, list
         raise SystemExit("--traffic runs only in the simulator: add --simulated")
     if options.kills or options.named or options.together or options.without:
         raise SystemExit("--kills, --named, --together and --without do not apply to --traffic")
+    if options.small and options.machines:
+        raise SystemExit("--small draws its own machines, so --machines does not apply")
     steps = traffic_plan.STEPS if options.steps is None else options.steps
-    plan = traffic_plan.draw_plan(seed, options.machines, steps)
-    return len(plan.machines), run_traffic(plan)
+    plan = draw_small_plan(seed, steps) if options.small else traffic_plan.draw_plan(seed, options.machines, steps)
+    violations = run_traffic(plan)
+    if violations:
+        print(f"again: {_command_for(seed, options)}")
+    return len(plan.machines), violations
+
+
+def _command_for(seed: int, options: argparse.Namespace) -> str:
+    words = [f"python -m tests.crashes restarts --simulated --traffic --seed {seed}"]
+    if options.small:
+        words.append("--small")
+    if options.machines is not None:
+        words.append(f"--machines {options.machines}")
+    if options.steps is not None:
+        words.append(f"--steps {options.steps}")
+    return " ".join(words)
 
 
 def _run_data_seed(seed: int, options: argparse.Namespace) -> tuple[int, list[Violation]]:
     """Return the number of machines, and the violations."""
+    if options.small:
+        raise SystemExit("--small applies only to --traffic")
     max_machines = len(MACHINES) if options.simulated or os.geteuid() == 0 else 1
     if (options.machines or 1) > max_machines:
         raise SystemExit("several real machines need root: use --machines 1, or --simulated")

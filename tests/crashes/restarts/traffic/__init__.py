@@ -1,8 +1,9 @@
 """Stops and restarts simulated programs under steady traffic, and checks that a graceful stop loses nothing.
 
 - ``plan``: what a seed decides, which is the programs, their load and the steps.
+- ``small_plan``: cheap plans, with slow handlers, background tasks, crashes and replacements.
 - ``application``: what each program sends and serves.
 - ``trial``: carries out a plan on simulated machines.
 - ``history``: the record of a run.
-- ``invariants``: one checker for each property, which reads only the history.
+- ``invariants`` and ``stop_invariants``: one checker for each property, which reads only the history.
 """

@@ -7,12 +7,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from zmesh.testing import LAN, Conditions
+
 MACHINES = ("desk", "lamp", "shed", "yard")
 # The first program runs on the first machine until the end. So every kind of message always has a receiver.
 SERVER = 1
+# Pinned work names this machine.
+PINNED_MACHINE = MACHINES[1]
 STEPS = 2
 # Stopped machines stay away for this long, which is longer than any store may be unavailable.
 NIGHT_S = 8.0
+# A steady flow of events can use up the whole grace period, and the default would only make each seed slower.
+GRACE_PERIOD_S = 3.0
 
 
 class Kind(StrEnum):
@@ -21,7 +27,9 @@ class Kind(StrEnum):
     COMMAND = "send to an id"
     READY = "send with wait_for_ready"
     WORK = "send to a capability"
+    PINNED_WORK = "send to a capability on one machine"
     REQUEST = "request"
+    RESULT = "send from a handler"
     QUEUE = "queue group"
     TOPIC = "topic"
     BROADCAST = "broadcast"
@@ -33,6 +41,10 @@ class Kind(StrEnum):
 
 PUBLISHED = (Kind.QUEUE, Kind.TOPIC, Kind.BROADCAST)
 BASIC = (Kind.READY, Kind.WORK, Kind.REQUEST, *PUBLISHED)
+TO_AN_ID = (Kind.COMMAND, Kind.READY, Kind.RESULT, Kind.DURABLE_COMMAND)
+TO_ALL = (Kind.TOPIC, Kind.BROADCAST)
+# A stopping agent gives these to another, unless it has begun them.
+MOVABLE = (Kind.WORK, Kind.REQUEST)
 DURABLE = (Kind.DURABLE_COMMAND, Kind.DURABLE_WORK, Kind.DURABLE_QUEUE)
 
 
@@ -40,6 +52,37 @@ class Stop(StrEnum):
     END = "normal end"
     CTRL_C = "Ctrl-C"
     SIGTERM = "SIGTERM"
+    # After each of the next two, the program ends normally.
+    CLOSE = "close"
+    DRAIN = "drain"
+    CRASH = "crash"
+
+
+EXITS = (Stop.END, Stop.CTRL_C, Stop.SIGTERM)
+
+
+@dataclass(frozen=True)
+class Worker:
+    """How the agent with a program's fixed id handles its messages, if it does not simply keep up with the load."""
+
+    handler_s: float
+    concurrency: int | None = None
+    # It reads its messages with ``async for``, in a task that ends with the program's main function.
+    is_loop: bool = False
+    # Each call ends by sending a result to the server.
+    sends_results: bool = False
+
+    @property
+    def has_backlog(self) -> bool:
+        return self.is_loop or self.concurrency is not None
+
+
+@dataclass(frozen=True)
+class BackgroundTask:
+    """A task that nobody cancels. It sends from the start of its program's stop, for as long as it can."""
+
+    kind: Kind
+    interval_s: float
 
 
 @dataclass(frozen=True)
@@ -54,6 +97,11 @@ class Program:
     is_client: bool = False
     is_voter: bool = False
     fixed_name: str | None = None
+    # If this is set, the agent with the fixed id sends, and its messages for an id go to this one.
+    partner: int | None = None
+    worker: Worker | None = None
+    background: BackgroundTask | None = None
+    grace_period_s: float = GRACE_PERIOD_S
 
     def __str__(self) -> str:
         return f"{'client' if self.is_client else 'program'} {self.number} on {self.machine}"
@@ -82,8 +130,16 @@ class Cut:
 
 
 @dataclass(frozen=True)
+class Replacement:
+    """A program that takes over an id. It starts ``after_s`` after the stop has begun, which can be negative."""
+
+    program: Program
+    after_s: float
+
+
+@dataclass(frozen=True)
 class Step:
-    """Some programs stop, and each starts again ``away_s`` after its end."""
+    """Some programs stop, and each starts again ``away_s`` after its end, unless it has a ``replacement``."""
 
     # How long after the start of the step each program stops.
     delays_s: dict[Program, float]
@@ -92,6 +148,7 @@ class Step:
     cut: Cut | None = None
     # Just before its end, the program sends a backlog of this kind over a slow link.
     backlog: Kind | None = None
+    replacement: Replacement | None = None
 
 
 @dataclass(frozen=True)
@@ -104,10 +161,14 @@ class Plan:
     last_stop: Stop
     # A policy gives this machine only the rights that its programs need. None means that there is no policy.
     guest: str | None
+    # The programs use QUORUM and STRONG keys.
+    uses_stores: bool = True
+    conditions: Conditions = LAN
 
     @property
     def machines(self) -> list[str]:
-        return list(dict.fromkeys(program.machine for program in self.programs))
+        replacements = [step.replacement.program for step in self.steps if step.replacement]
+        return list(dict.fromkeys(program.machine for program in (*self.programs, *replacements)))
 
 
 def draw_plan(seed: int, machine_count: int | None = None, step_count: int = STEPS) -> Plan:
@@ -122,7 +183,7 @@ def draw_plan(seed: int, machine_count: int | None = None, step_count: int = STE
     if steps and len(machines) > 1:
         draw_last = rng.choice([_draw_step, _draw_step, _draw_step_with_cut, _draw_step_with_cut, _draw_backlog_step])
         steps[-1] = draw_last(rng, programs[1:])
-    last_stop = rng.choice(list(Stop))
+    last_stop = rng.choice(EXITS)
     # An exit that waits for its events also delivers its direct messages, which could hide their loss.
     if rng.random() < 0.2:
         load = replace(load, kinds=tuple(kind for kind in load.kinds if kind not in PUBLISHED))
@@ -175,7 +236,7 @@ def _draw_step(rng: random.Random, programs: Sequence[Program]) -> Step:
         chosen = rng.sample(programs, rng.randint(1, min(3, len(programs))))
         away_s = rng.choice([0.2, 1.0, NIGHT_S])
     spread_s = rng.choice([0, 0.1, 0.5])
-    return Step({each: rng.uniform(0, spread_s) for each in chosen}, rng.choice(list(Stop)), away_s)
+    return Step({each: rng.uniform(0, spread_s) for each in chosen}, rng.choice(EXITS), away_s)
 
 
 def _draw_step_with_cut(rng: random.Random, programs: Sequence[Program]) -> Step:

@@ -14,8 +14,8 @@ from typing import Any
 from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.traffic import invariants
 from tests.crashes.restarts.traffic.application import POLICY, Application
-from tests.crashes.restarts.traffic.history import Disturbance, History, LogLine, Process
-from tests.crashes.restarts.traffic.plan import Cut, Kind, Plan, Program, Step, Stop
+from tests.crashes.restarts.traffic.history import RECONNECT_S, Disturbance, History, LogLine, Process
+from tests.crashes.restarts.traffic.plan import SERVER, Cut, Kind, Plan, Program, Replacement, Step, Stop
 from zmesh import NetworkError
 from zmesh.base.interpreter.internals import running_loop
 from zmesh.testing import Host, Rule, Simulation, SimulationFailure, World, between, direct
@@ -27,8 +27,8 @@ HANG_S = 90.0
 SETTLE_S = 6.0
 # Traffic flows for this long before the stops of each step, and after its restarts.
 LEAD_S = 1.5
-# The last messages get this long to arrive.
-DELIVERY_S = 20.0
+# The last messages get this long to arrive, or to fail. That takes the resume window of 30 s if a cut hid a stop.
+DELIVERY_S = 35.0
 # A backlog needs about 16 s on the slow link, which is longer than the fixed waits of a stop.
 SLOW_BYTES_PER_S = 150_000
 # The names that a machine may generate during a cut.
@@ -43,8 +43,9 @@ class TrafficTrial:
         self._plan = plan
         self._simulation = simulation
         self._machines = {name: SimulatedMachine(simulation, name) for name in plan.machines}
-        self._applications: dict[Program, Application] = {}
-        self._hosts: dict[Program, Host] = {}
+        # The number of each program maps to its latest process.
+        self._applications: dict[int, Application] = {}
+        self._hosts: dict[Application, Host] = {}
         self._positions = itertools.count()
 
     @property
@@ -58,7 +59,7 @@ class TrafficTrial:
             await self._start(program)
         if plan.guest is not None:
             await self._apply_policy(plan.guest)
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(SETTLE_S if plan.uses_stores else LEAD_S)
 
         self.history.traffic_began_at = self._now
         for step in plan.steps:
@@ -67,7 +68,7 @@ class TrafficTrial:
         self.history.traffic_ended_at = self._now
 
         await self._wait_for_last_messages()
-        await asyncio.gather(*(self._stop(program, plan.last_stop) for program in plan.programs))
+        await asyncio.gather(*(self._stop(each, plan.last_stop) for each in self._applications.values()))
 
     async def _apply_policy(self, guest: str) -> None:
         self._log(f"a policy restricts {guest}")
@@ -84,14 +85,16 @@ class TrafficTrial:
             await asyncio.sleep(1.0)
 
     def _has_undelivered(self) -> bool:
-        return any(invariants.check_delivery(self.history))
+        for application in self._applications.values():
+            application.record_losses()
+        return any(invariants.check_delivery(self.history)) or any(invariants.check_loss_reports(self.history))
 
     @property
     def _server(self) -> Application:
-        return self._applications[self._plan.programs[0]]
+        return self._applications[SERVER]
 
     async def _run_on_server(self, work: Coroutine[Any, Any, object]) -> None:
-        host = self._hosts[self._plan.programs[0]]
+        host = self._hosts[self._server]
         task = host.process.loop.create_task(work)
         host.call(lambda _now: None)
         await self._simulation.until(task.done, HANG_S, "the server has answered")
@@ -107,44 +110,66 @@ class TrafficTrial:
             await asyncio.gather(*restarts, self._cut_off(step.cut))
         if self.history.disturbance is not None:
             self.history.disturbance.recovered_at = self._now
-            await asyncio.sleep(invariants.RECONNECT_S)
+            await asyncio.sleep(RECONNECT_S)
 
     async def _restart(self, program: Program, step: Step) -> None:
         await asyncio.sleep(LEAD_S + step.delays_s[program])
-        network = nullcontext() if step.backlog is None else self._slow_link(program, step.backlog)
+        application = self._applications[program.number]
+        if step.replacement is not None:
+            await self._replace(application, step.stop, step.replacement)
+            return
+        network = nullcontext() if step.backlog is None else self._slow_link(application, step.backlog)
         with network:
-            await self._stop(program, step.stop, step.backlog)
+            await self._stop(application, step.stop, step.backlog)
             await asyncio.sleep(step.away_s)
         await self._start(program)
+
+    async def _replace(self, application: Application, stop: Stop, replacement: Replacement) -> None:
+        async def stop_old() -> None:
+            await asyncio.sleep(max(0.0, -replacement.after_s))
+            await self._stop(application, stop)
+
+        async def start_new() -> None:
+            await asyncio.sleep(max(0.0, replacement.after_s))
+            await self._start(replacement.program)
+
+        await asyncio.gather(stop_old(), start_new())
+        await asyncio.sleep(max(0.0, application.process.id_known_free_at - self._now))
 
     async def _start(self, program: Program) -> None:
         process = Process(program, started_at=self._now)
         application = Application(self._plan, self.history, process, self._positions)
-        self._applications[program] = application
+        if program.number in self._applications:
+            process.predecessor = self._applications[program.number].process
+        self._applications[program.number] = application
         machine = self._machines[program.machine]
         if program.is_client:
             # A client gets a new name each time.
             name = self._client_name(program.machine, sum(each.program == program for each in self.history.processes))
-            self._hosts[program] = machine.run(name, application.main, is_named=True)
+            self._hosts[application] = machine.run(name, application.main, is_named=True)
         else:
-            self._hosts[program] = await machine.start(application.main, program.fixed_name)
+            self._hosts[application] = await machine.start(application.main, program.fixed_name)
         self.history.processes.append(process)
         await self._simulation.until(lambda: process.ready_at < inf, HANG_S, f"{program} is ready")
-        self._log(f"{process} is ready")
+        habits = "".join(f", {each}" for each in (program.worker, program.background) if each)
+        self._log(f"{process} is ready{habits}")
 
-    async def _stop(self, program: Program, stop: Stop, backlog: Kind | None = None) -> None:
-        application = self._applications[program]
-        host = self._hosts[program]
+    async def _stop(self, application: Application, stop: Stop, backlog: Kind | None = None) -> None:
+        host = self._hosts[application]
         process = application.process
         process.stop = stop
         self._log(f"{stop} of {process}")
         match stop:
-            case Stop.END:
+            case Stop.END | Stop.CLOSE | Stop.DRAIN:
                 host.call(lambda _now: application.end(backlog))
             case Stop.CTRL_C:
                 interrupt(host)
             case Stop.SIGTERM:
                 terminate(host)
+            case Stop.CRASH:
+                process.stopped_at = self._now
+                process.ended_at = self._now
+                host.kill()
         await self._simulation.until(lambda: process.ended_at < inf, HANG_S, f"{process} has ended")
         self._log(f"{process} has ended after {process.ended_at - process.stopped_at:.2f} s")
 
@@ -160,11 +185,12 @@ class TrafficTrial:
         disturbance.ended_at = self._now
 
     @contextmanager
-    def _slow_link(self, program: Program, backlog: Kind) -> Iterator[None]:
+    def _slow_link(self, application: Application, backlog: Kind) -> Iterator[None]:
+        program = application.process.program
         self._log(f"{program} gets a slow link, and a backlog: {backlog}")
         disturbance = Disturbance(program.machine, is_cut=False, began_at=self._now)
         self.history.disturbance = disturbance
-        source = self._hosts[program].name
+        source = self._hosts[application].name
         with self._simulation.rules(Rule((source,), self._names_beyond(program.machine), bytes_per_s=SLOW_BYTES_PER_S)):
             yield
         disturbance.ended_at = self._now
@@ -205,7 +231,7 @@ class WarningRecorder(logging.Handler):
 def record_history(plan: Plan) -> History:
     """Raises ``SimulationFailure`` if a program fails or hangs."""
     logger = logging.getLogger("zmesh")
-    with closing(Simulation(plan.seed)) as simulation:
+    with closing(Simulation(plan.seed, plan.conditions)) as simulation:
         trial = TrafficTrial(plan, simulation)
         recorder = WarningRecorder(simulation.world, trial.history)
         logger.addHandler(recorder)
