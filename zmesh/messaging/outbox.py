@@ -35,20 +35,22 @@ from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge
 from zmesh.messaging.kept_work import ASK_AFTER_BYTES, KeptRun, KeptWork
 from zmesh.messaging.protocol.backpressure import FullMailbox
-from zmesh.messaging.protocol.control_codec import AskWaiting, ControlMessage, encode_control
+from zmesh.messaging.protocol.control_codec import AskWaiting, ControlMessage
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,
     TRACEPARENT_CHARS,
     EncodedRecordGroup,
+    JobRecordGroup,
     Kind,
     MultiTraceRecordGroup,
     RecordGroup,
     TracedRecordGroup,
     TraceHeaders,
     checked_progress,
+    encode,
     encode_failure,
-    of_job,
+    extended,
     trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -399,7 +401,7 @@ class Outbox(SendQueue):
             route = self._control_route = Route(
                 self, Kind.CONTROL, to_agent=0, from_agent=0, message_type=0, priority=0, ttl_ms=0
             )
-        self.append(route, encode_control(control))
+        self.append(route, encode(control))
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -628,7 +630,7 @@ class Outbox(SendQueue):
         if group_class is EncodedRecordGroup:
             record_group.encoding = route.encoding
         if route.is_job_work:
-            record_group = of_job(record_group)
+            record_group = extended(record_group, JobRecordGroup, is_job_work=True)
         if kind in CORRELATED_KINDS:
             record_group.correlations = self.correlations = []
         if trace is not None:

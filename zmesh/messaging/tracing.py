@@ -263,12 +263,8 @@ class Tracing:
         span = self.begin("request", to, from_agent, payload)
         return NO_SCOPE if span is None else TraceScope(_with_span(span, _current_context()), span)
 
-    def begin_stream(self, to: Destination, from_agent: int, payload: object) -> Span | None:
-        """Like ``request``, for a stream, whose parts run ``within`` the span. The caller must ``end`` it."""
-        return self.begin("stream", to, from_agent, payload)
-
     def within(self, span: Span) -> TraceScope:
-        """Make a span of ``begin_stream`` the current one."""
+        """Make a span of ``begin`` the current one, as for each part of a stream. This does not end the span."""
         return TraceScope(_with_span(span, _current_context()))
 
     def is_recording(self) -> bool:
@@ -276,7 +272,7 @@ class Tracing:
         return trace.get_current_span().is_recording()
 
     def end(self, span: Span, error: BaseException | None = None) -> None:
-        """End a span of ``begin_stream``. ``error`` is the reason if the stream has failed."""
+        """End a span of ``begin``. ``error`` is the reason if the stream has failed."""
         if error is not None:
             _record_error(span, error)
         span.end()

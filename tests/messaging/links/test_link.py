@@ -17,6 +17,7 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.control_codec import OutcomeReport
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
 
 
@@ -66,18 +67,9 @@ class Bench:
             new_transport=self._new_cable,
             new_inbound=lambda receiver: None,
         )
-        self.plane = DataPlane(
-            loop=asyncio.get_running_loop(),
-            transports=transports,
-            node_id="a",
-            incarnation=1,
-            window_bytes=window_bytes,
-            max_message_bytes=1 << 20,
-            idle_link_s=60.0,
-            incidents=IncidentLog(lambda incident: None),
-            peer_disconnected=lambda node_id: None,
-            find=lambda node_id: None,
-        )
+        incidents = IncidentLog(lambda incident: None)
+        runtime = NodeRuntime(asyncio.get_running_loop(), transports, "a", 1, window_bytes, 1 << 20, incidents)
+        self.plane = DataPlane(runtime, idle_link_s=60.0, find=lambda node_id: None)
         self.plane.links.set_peer("b", 1, PeerAddress("tcp://127.0.0.1:1", b""))
 
     def _new_cable(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> Cable:

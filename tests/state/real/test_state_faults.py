@@ -286,7 +286,8 @@ async def test_a_node_whose_disk_was_rolled_back_gets_its_writes_back_and_loses_
     snapshot = home / "snapshot"
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
-        node_of(a).plane.links.on_disconnected.clear()  # as when b's goodbye ends the link before its connection breaks
+        # Only the failure detector is told, as when b's goodbye ends the link before its connection breaks.
+        node_of(a).plane.links.on_disconnected[:] = [node_of(a).control.disconnected]
 
         await a.state.strong("total").put(b"0")
 

@@ -28,10 +28,10 @@ from zmesh.messaging.links.dispatcher import ANSWER_KINDS
 from zmesh.messaging.outbox import Label, Outbox, Route
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
+    JobRecordGroup,
     RecordGroup,
     TracedRecordGroup,
     extended,
-    of_job,
     with_encoding,
 )
 from zmesh.messaging.protocol.session import SendSession
@@ -281,7 +281,7 @@ class LargePayloadSender:
             record_group = extended(record_group, TracedRecordGroup, trace=route.trace)
         record_group = with_encoding(record_group, route.encoding)
         if route.is_job_work:
-            record_group = of_job(record_group)
+            record_group = extended(record_group, JobRecordGroup, is_job_work=True)
 
         # Send all earlier records first, because frames must leave in the order of their record numbers.
         attachment = view[offset:end]

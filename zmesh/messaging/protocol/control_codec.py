@@ -25,7 +25,7 @@ from zmesh.base.limits import (
     MESSAGE_ID_BYTES,
 )
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import WireAgentId, WireNodeName, WireNumber, WirePriority, WireTimestamp, encode
+from zmesh.messaging.protocol.frames import WireAgentId, WireNodeName, WireNumber, WirePriority, WireTimestamp
 from zmesh.messaging.protocol.loss_log import LossCause
 
 MAX_DETAIL_CHARS = 500
@@ -694,10 +694,6 @@ CONTROL_TYPES: Final = [
     if control_type.__struct_config__.tag is not None
 ]
 _decoder = LateDecoder(reduce(or_, CONTROL_TYPES))
-
-
-def encode_control(control: ControlMessage) -> bytes:
-    return encode(control)
 
 
 def decode_control(data: bytes) -> ControlMessage:

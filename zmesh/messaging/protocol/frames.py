@@ -184,13 +184,6 @@ class JobRecordGroup(EncodedRecordGroup):
     is_job_work: bool = False
 
 
-def of_job(record_group: RecordGroup) -> JobRecordGroup:
-    """Return a copy of the record group that is flagged as the work of a job."""
-    flagged = JobRecordGroup(*astuple(record_group))
-    flagged.is_job_work = True
-    return flagged
-
-
 def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
     """Return a copy of the record group that is tagged with ``encoding``. The default encoding needs no copy."""
     if not encoding:

@@ -293,7 +293,7 @@ class Stream:
         """Start an attempt, within the stream's tracing span if it has one."""
         tracing = self._runtime.tracing
         if tracing.is_on and self._span is None:
-            self._span = tracing.begin_stream(self._to, self._requester.agent_id, self._payload)
+            self._span = tracing.begin("stream", self._to, self._requester.agent_id, self._payload)
         if self._span is None:
             return await self._choose_and_open()
         with tracing.within(self._span):

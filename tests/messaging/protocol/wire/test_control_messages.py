@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.control_codec import CONTROL_TYPES, decode_control, encode_control
+from zmesh.messaging.protocol.control_codec import CONTROL_TYPES, decode_control
+from zmesh.messaging.protocol.frames import encode
 
 CONTROLS = accepted("03-data-plane", of="node note")
 
@@ -28,7 +29,7 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     control = decode_control(data)
     assert type(control).__struct_config__.tag == meaning[0]
-    assert encode_control(control) == data
+    assert encode(control) == data
 
 
 def test_further_elements_are_ignored() -> None:
@@ -72,4 +73,4 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
         control = decode_control(data)
     except ProtocolViolation:
         return
-    assert decode_control(encode_control(control)) == control
+    assert decode_control(encode(control)) == control
