@@ -20,6 +20,7 @@ from zmesh.state.protocol.raft.messages import (
     Configuration,
     EntryKind,
     InstallSnapshot,
+    Persist,
     RaftLogEnd,
     RaftSettings,
     ReadsLost,
@@ -398,6 +399,15 @@ def test_a_pre_vote_changes_nobodys_term_and_needs_no_disk() -> None:
     effects = group.tell("b", "a", VoteRequest(GROUP_ID, 1, 0, 0, True, False))
     assert effects == [Send("a", VoteAnswer(GROUP_ID, 1, True, True))]
     assert group.rafts["b"].status(0.0).term == 0
+
+
+def test_a_member_whose_disk_fails_refuses_pre_votes() -> None:
+    group = Group("abc")
+    effects = group.tell("b", "a", VoteRequest(GROUP_ID, 1, 0, 0, False, False))
+    (write,) = (effect for effect in effects if isinstance(effect, Persist))
+    group.rafts["b"].persist_failed(group.now, write.token)
+    effects = group.tell("b", "a", VoteRequest(GROUP_ID, 2, 0, 0, True, False))
+    assert effects == [Send("a", VoteAnswer(GROUP_ID, 1, False, True))]
 
 
 def _rivals_after_a_split_vote() -> Group:

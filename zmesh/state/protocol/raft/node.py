@@ -266,9 +266,12 @@ class Raft:
             self.answer_candidate(now, sender, message.term, is_up_to_date)
 
     def _answer_pre_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
-        """Say whether this node would vote in ``term``. That promises nothing, so it does not wait for the disk."""
+        """Say whether this node would vote in ``term``. That promises nothing, so it does not wait for the disk.
+
+        A failing disk could not store the vote. Each such election would lengthen the timeouts of all later ones.
+        """
         state = self.state
-        if is_up_to_date:
+        if is_up_to_date and state.disk.retry_at is None:
             state.send(sender, VoteAnswer(state.group_id, term, is_granted=True, is_pre_vote=True))
             self._yield_to_rival(now, sender)
         else:
