@@ -76,6 +76,14 @@ RELAYED_ERRORS: Final = {
     f"{EXPECTED}zmesh.{kind.__name__}": kind
     for kind in (MinorityPartition, PeerLost, RequestTimeout, StoreFull, UnknownAgent)
 }
+ERRORS_BY_TYPE: Final[dict[str, type[NetworkError]]] = {
+    UNKNOWN_AGENT: UnknownAgent,
+    EXTERNAL_WORKER_LOST: PeerLost,
+    MAILBOX_FULL: MailboxFull,
+    REFUSED: Refused,
+    AGENT_EXISTS: AgentExists,
+    **RELAYED_ERRORS,
+}
 # This is the longest timeout that fits in a record's TTL field. It leaves 1/32 free, because ``ttl_of`` rounds up.
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000
 FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
@@ -515,20 +523,10 @@ def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
         error_type, error_text = decode_failure(reply.payload)
     except ProtocolViolation as violation:
         return violation
-    if error_type == UNKNOWN_AGENT:
-        return UnknownAgent(error_text)
-    if error_type == EXTERNAL_WORKER_LOST:
-        return PeerLost(error_text)
-    if error_type == MAILBOX_FULL:
-        return MailboxFull(error_text)
-    if error_type == REFUSED:
-        return Refused(error_text)
-    if error_type == AGENT_EXISTS:
-        return AgentExists(error_text)
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
-    if error_type in RELAYED_ERRORS:
-        return RELAYED_ERRORS[error_type](error_text)
+    if error_type in ERRORS_BY_TYPE:
+        return ERRORS_BY_TYPE[error_type](error_text)
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
     if is_expected:

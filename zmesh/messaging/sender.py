@@ -242,8 +242,8 @@ class MessageSender:
         data = checked_payload(payload, self._max_message_bytes)
         if not (agent.claim.is_confirmed and self._initial_sync.is_synced):
             options = await self._options_after_discovery(agent, to, options)
+        self._agents.check_open(agent)
         if isinstance(to, Capability):
-            self._agents.check_open(agent)
             checked_capability(to.name)
             # A cached route would let the next message pass this one while it waits for moving messages.
             if to.name not in self._key_order.held_until:
@@ -252,7 +252,6 @@ class MessageSender:
             return await self._send_by_capability(
                 agent.agent_id, partial(self._agents.check_open, agent), to, data, options
             )
-        self._agents.check_open(agent)
         cached = agent.plain_route(to) if type(to) is int else None
         trace = self._tracing.headers() if self._tracing.is_on else None
         if cached is not None and cached.options == options and cached.trace is trace:
