@@ -133,6 +133,7 @@ def message_route(
     capability: Capability | None = None,
 ) -> Route:
     """The route of an agent's messages with these options. ``capability`` is what ``to`` was chosen for, if any."""
+    outbox.has_carried_messages = True
     # On the wire, adding ``SEALED`` to the type marks a message as end-to-end encrypted.
     message_type = options.message_type + SEALED if options.is_sealed else options.message_type
     priority = options.priority
@@ -247,6 +248,7 @@ class Outbox(SendQueue):
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
+        "has_carried_messages",
         "ids",
         "is_abandoned",
         "kept",
@@ -294,6 +296,8 @@ class Outbox(SendQueue):
         self.moves_forgotten_below = 0
         # The peer has left the mesh, and this outbox transmits nothing more (see ``Link.abandon``).
         self.is_abandoned = False
+        # An agent has sent one-way messages here, so it may wait for one in return (see ``mailboxes/stopping.py``).
+        self.has_carried_messages = False
         # ``append_control`` and ``append_for_request`` reuse their last routes.
         self._control_route: Route | None = None
         self._correlated_route: Route | None = None

@@ -170,8 +170,9 @@ async def test_what_a_waited_for_handler_sends_is_waited_for(mesh, way):
     assert stored.got == confirmed.got == [0, 1, 2]
 
 
+@pytest.mark.parametrize("ending", [normally, by_sigterm])
 @directed
-async def test_a_handler_that_keeps_sending_to_itself_continues_for_five_seconds(mesh):
+async def test_a_handler_that_keeps_sending_to_itself_continues_for_five_seconds(mesh, ending):
     async def tick(message):
         await asyncio.sleep(0.1)
         await agent.send(ROBOT, message.payload)
@@ -179,7 +180,7 @@ async def test_a_handler_that_keeps_sending_to_itself_continues_for_five_seconds
     robot = await mesh.node("robot")
     agent = await robot.agent(ROBOT, handler=tick)
     await robot.call(agent.send, ROBOT, b"")
-    assert await stop(robot) == pytest.approx(5, abs=0.3)
+    assert await stop(robot, ending) == pytest.approx(5, abs=0.3)
 
 
 @directed
@@ -199,6 +200,44 @@ async def test_a_node_that_a_waited_for_handler_asks_can_call_back(mesh):
     other = await desk.agent(OTHER, handler=call_back)
     await stop(robot)
     assert answers == [b"called back"]
+
+
+@pytest.mark.parametrize("ending", [normally, by_closing, by_sigterm])
+@pytest.mark.parametrize("takes_s", [1.5, 8])
+@directed
+async def test_a_waited_for_handler_gets_the_message_that_answers_its_own(mesh, takes_s, ending):
+    answer = asyncio.Event()
+
+    async def plan(message):
+        if message.from_agent == OTHER:
+            answer.set()
+            return
+        await (await robot.network.register_agent()).send(OTHER, b"task", wait_for_ready=True)
+        await answer.wait()
+
+    async def work(_message):
+        await asyncio.sleep(takes_s)
+        await worker.send(ROBOT, b"result")
+
+    desk, controller, robot = await busy_robot(mesh, lambda message: None if message.payload == b"0" else plan(message))
+    worker = await desk.agent(OTHER, handler=work)
+    await desk.call(controller.send, ROBOT, b"job")
+    await asyncio.sleep(0.2)
+    assert await stop(robot, ending) < takes_s + 0.5
+    assert answer.is_set()
+
+
+@pytest.mark.parametrize(("ending", "limit_s"), [(normally, 6.5), (by_sigterm, 7), (by_ctrl_c, 1.5)])
+@directed
+async def test_possible_answers_begin_only_while_earlier_handlers_run(mesh, ending, limit_s):
+    desk, controller, robot = await busy_robot(mesh, handler := Handler(3))
+    await robot.call((await robot.agent()).send, 1, b"ready", wait_for_ready=True)
+    stopping = asyncio.create_task(stop(robot, ending))
+    await asyncio.sleep(0.2)
+    sending = desk.call(send_until_refused, partial(controller.send, ROBOT))
+    assert await stopping < limit_s
+    await sending
+    assert handler.begun == ([0] if ending is by_ctrl_c else handler.got)
 
 
 @pytest.mark.parametrize("delayed_by", ["its own handler", "another agent", "an outage"])

@@ -26,6 +26,8 @@ logger = logging.getLogger("zmesh")
 POLL_INTERVAL: Final = Backoff(0.001, 0.02)
 # A stop that has taken this long logs what it waits for.
 SLOW_STOP_S: Final = 5.0
+# A cycle of local messages may never end by itself, so a stop follows it only for this long.
+CYCLE_S: Final = 5.0
 
 
 class StopLimits(Struct, frozen=True, kw_only=True):
@@ -33,17 +35,19 @@ class StopLimits(Struct, frozen=True, kw_only=True):
 
     # Messages that are on their way get this long to arrive, and to begin.
     arrivals_s: float
-    # A handler that blocks the event loop continues its backlog for this long, and so does a cycle of local messages.
+    # A handler that blocks the event loop continues its backlog for this long.
     backlog_s: float
     # Handlers get the grace period, but no more than this.
     handlers_s: float = inf
     # The stop also waits for every backlog, for streams and for durable handlers.
     drains: bool = False
+    # Messages from other nodes still begin if a running handler may be waiting for them.
+    takes_answers: bool = True
 
 
 NORMAL_STOP: Final = StopLimits(arrivals_s=0.5, backlog_s=5.0)
 # After Ctrl-C, a robot must halt.
-INTERRUPTED_STOP: Final = StopLimits(arrivals_s=0.1, backlog_s=0.0, handlers_s=1.0)
+INTERRUPTED_STOP: Final = StopLimits(arrivals_s=0.1, backlog_s=0.0, handlers_s=1.0, takes_answers=False)
 # After SIGTERM, a supervisor expects the work to be finished.
 DRAINING_STOP: Final = StopLimits(arrivals_s=2.5, backlog_s=inf, drains=True)
 
@@ -59,6 +63,11 @@ class _StoppingAgent(Struct):
     upstream: set[int] = field(default_factory=set)
     # The number of each sender's first message that may start, but is not awaited.
     first_late: dict[Origin | None, int] = field(default_factory=dict)
+    # The number of each sender's first message that was started as a possible answer.
+    first_answer: dict[Origin | None, int] = field(default_factory=dict)
+
+    def is_answer(self, message: ReceivedMessage) -> bool:
+        return message._number >= self.first_answer.get(message._origin, inf)
 
     def is_late(self, message: ReceivedMessage) -> bool:
         return message._number >= self.first_late.get(message._origin, inf)
@@ -68,8 +77,9 @@ class HandlerStop:
     """Lets agents finish the work that they have accepted, and keeps later work from prolonging that.
 
     A stop *awaits* the messages that were accepted before it began, and their *follow-ups*: what their handlers send
-    to other agents of this node. Any other message is *late*, and is dropped. Only one that an awaited handler may
-    depend on still starts, but is not awaited.
+    to other agents of this node. While those handlers run, it also awaits their possible *answers*: one-way messages
+    from the nodes to which this one has sent any. Any other message is *late*, and is dropped. Only one that an
+    awaited handler may depend on still starts, but is not awaited.
 
     Creating the object begins the stop. Call ``poll`` for as long as it ``is_waiting``.
     """
@@ -117,6 +127,7 @@ class HandlerStop:
         # These agents had awaited work at the last poll, and at the one before. A handler's last message is delivered
         # after its end, so an agent must be idle at two polls.
         self._busy = self._find_busy()
+        self._takes_answers = self._may_wait_for_answer()
         self._recently_busy: set[int] = set()
 
     def accept_arrivals_while_busy(self) -> None:
@@ -160,6 +171,7 @@ class HandlerStop:
 
         self._recently_busy = self._busy.intersection(self._agents)
         self._busy = self._find_busy()
+        self._takes_answers = self._may_wait_for_answer()
         if self._busy and elapsed_s >= SLOW_STOP_S and not self._is_logged:
             self._is_logged = True
             self._log_wait()
@@ -175,6 +187,13 @@ class HandlerStop:
                 if mailbox.is_waiting_for_turn and any(batch.position < end for batch in mailbox.backlog):
                     busy.add(mailbox.agent_id)
         return busy
+
+    def _may_wait_for_answer(self) -> bool:
+        """Whether an awaited handler is suspended. Those of answers do not count, or the stop might never end."""
+        return self._limits.takes_answers and any(
+            call.agent_id in self._agents and not self._agents[call.agent_id].is_answer(call.message)
+            for call in self.awaited_calls()
+        )
 
     def _is_awaited(self, call: RunningHandler) -> bool:
         message = call.message
@@ -222,7 +241,8 @@ class HandlerStop:
         if not batch.left:
             return
         mailbox = agent.mailbox
-        origin = batch.peek()[0]._origin
+        first = batch.peek()[0]
+        origin = first._origin
         is_local = origin is not None and origin.node_id == self._node_id
         if is_local and self._accept_follow_up(agent, batch):
             agent.first_late.pop(origin, None)
@@ -230,6 +250,9 @@ class HandlerStop:
             return
         elif is_local or batch.priority > NORMAL or _may_be_needed(mailbox, batch):
             _mark_late(agent, batch)
+        elif self._takes_answers and _may_be_answer(batch) and not mailbox.is_occupied:
+            agent.first_answer.setdefault(origin, first._number)
+            self._busy.add(mailbox.agent_id)
         else:
             mailbox.refuse(batch)
 
@@ -240,8 +263,7 @@ class HandlerStop:
             return False
         mailbox = agent.mailbox
         upstream = self._agents[sender.agent_id].upstream | {sender.agent_id}
-        # A cycle of messages may never end by itself.
-        if mailbox.agent_id in upstream and self._clock() >= self._began_at + self._limits.backlog_s:
+        if mailbox.agent_id in upstream and self._clock() >= self._began_at + min(CYCLE_S, self._limits.backlog_s):
             return False
         agent.upstream |= upstream
         first = agent.follow_ups.start if agent.follow_ups else mailbox.delivered
@@ -259,6 +281,11 @@ def _may_be_needed(mailbox: Mailbox, batch: Batch) -> bool:
     if batch.is_durable or mailbox.calls.is_multiplexed:
         return True
     return batch.reply_to is not None and bool(batch.reply_to.requests)
+
+
+def _may_be_answer(batch: Batch) -> bool:
+    outbox = batch.origin and batch.origin.outbox
+    return batch.reply_to is None and outbox is not None and outbox.has_carried_messages
 
 
 def _mark_late(agent: _StoppingAgent, batch: Batch) -> None:
