@@ -7,7 +7,7 @@ from math import inf
 
 from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.traffic.application import AFTER_CLOSE_S
-from tests.crashes.restarts.traffic.history import NEWS_S, TRANSIT_S, History, Message, Process
+from tests.crashes.restarts.traffic.history import NEWS_S, TRANSIT_S, Call, History, Message, Process
 from tests.crashes.restarts.traffic.plan import MOVABLE, PUBLISHED, Kind, Stop
 
 # Running handlers get this long after Ctrl-C.
@@ -54,7 +54,7 @@ def check_grace_periods(history: History) -> Iterator[Violation]:
 
 
 def check_late_calls(history: History) -> Iterator[Violation]:
-    """A stopping agent begins no work that another could take. Only SIGTERM and a drain let it begin anything else."""
+    """A stopping agent begins no work that another could take. Only SIGTERM and a drain let it work off a backlog."""
     for process in _graceful_stops(history):
         if process.program.worker is None:
             continue
@@ -63,14 +63,22 @@ def check_late_calls(history: History) -> Iterator[Violation]:
             message = call.message
             detail = f"{process} began what was {message} at {call.began_at:.2f} s"
             is_movable = message.kind in MOVABLE and call.began_at < message.sender.stopped_at
-            # A request moves only when a stop drops it, so these two finish it.
-            if message.kind is Kind.REQUEST and process.stop in (Stop.SIGTERM, Stop.DRAIN):
-                is_movable = False
             is_cut = history.is_cut_between(history.processes, began_at, call.began_at)
             if is_movable and not is_cut and call.began_at > began_at + NEWS_S:
                 yield Violation("keeps work that another could do", process.stop, detail)
-            if process.stop is not Stop.SIGTERM and call.began_at > process.stopped_at + ARRIVALS_S:
+            is_late = call.began_at > process.stopped_at + ARRIVALS_S
+            if is_late and process.stop is not Stop.SIGTERM and not _may_be_answer(history, process, call):
                 yield Violation("works off a backlog", process.stop, detail)
+
+
+def _may_be_answer(history: History, process: Process, call: Call) -> bool:
+    """Whether a new message to an id began while an earlier handler of a process that sends messages ran."""
+    message = call.message
+    if process.stop is Stop.CTRL_C or message.kind is not Kind.COMMAND or message.sent_at < process.stopped_at:
+        return False
+    has_sent = any(each.sender is process and each.sent_at < call.began_at for each in history.messages)
+    earlier = [each for each in process.calls if each.began_at <= process.stopped_at + ARRIVALS_S]
+    return has_sent and any(call.began_at < each.ended_at + TRANSIT_S for each in earlier)
 
 
 def _graceful_stops(history: History) -> list[Process]:
