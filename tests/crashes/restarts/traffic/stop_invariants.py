@@ -72,9 +72,10 @@ def check_late_calls(history: History) -> Iterator[Violation]:
 
 
 def _may_be_answer(history: History, process: Process, call: Call) -> bool:
-    """Whether a new message to an id began while an earlier handler of a process that sends messages ran."""
+    """Whether a new one-way message began while an earlier handler of a process that sends messages ran."""
     message = call.message
-    if process.stop is Stop.CTRL_C or message.kind is not Kind.COMMAND or message.sent_at < process.stopped_at:
+    is_direct = message.kind in (Kind.COMMAND, Kind.PINNED_WORK, Kind.RESULT)
+    if process.stop is Stop.CTRL_C or not is_direct or message.sent_at < process.stopped_at:
         return False
     has_sent = any(each.sender is process and each.sent_at < call.began_at for each in history.messages)
     earlier = [each for each in process.calls if each.began_at <= process.stopped_at + ARRIVALS_S]
