@@ -31,10 +31,11 @@ WRITERS = 40  # that one operation adds
 DAY_S = 86_400
 aging = partial(directed, longest_s=1000)
 
-# What holds each residue. The first four have limits that so few operations do not reach.
+# What holds each residue. The first five have limits that so few operations do not reach.
 RESIDUES = {
     "recent writes": "Log EventHistory KeyValue FrameHistory _DroppedFrames _Segment HeldFrame",
     "notices": "NoticeTable NoticedWriter KnownNotice",
+    "recent minutes": "MinuteRecord",
     "recent names": (
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
@@ -209,6 +210,7 @@ async def test_new_names_leave_only_the_stated_residues(mesh):
     growth = await age(servers, use_in_bursts, 2 * HANDOVER_S + 10)
     limits = {"recent writes": 50_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
     limits["notices"] = 7000
+    limits["recent minutes"] = 300
     growth.check(entries=1, stored_bytes=300, memory_bytes=limits)
     assert growth.idle_messages < 1.2 * unused["messages"]
 
@@ -246,6 +248,7 @@ async def test_killed_containers_leave_only_the_stated_residues(mesh):
     growth = await age(servers, run_container)
     limits = {"recent writes": 1000, "recent nodes": 25_000, "former writers": 6000, "durable pairs": 600}
     limits["notices"] = 7000
+    limits["recent minutes"] = 300
     growth.check(entries=2, stored_bytes=300, memory_bytes=limits)
     assert [loss for server in servers for loss in server.network.losses()] == []
 
