@@ -51,7 +51,7 @@ class LeaveNotices:
     # -- the leaving node ----------------------------------------------------------------------------------------------
 
     def send(self) -> None:
-        """Tell the peers that have a link to this node, and from now on those that open one.
+        """Tell the peers that have a link to this node or a replacement for an agent, and from now on any further ones.
 
         Does nothing if no sender could choose one of this node's agents, or wait for its next process, and
         nothing on a second call.
@@ -63,6 +63,9 @@ class LeaveNotices:
         self._mark_leaving(self._runtime.node_id, self._runtime.incarnation)
         for link in self._links.all():
             self._tell(link.node_id)
+        for agent in agents:
+            for node_id in self._table.index.homes_of(agent.agent_id):
+                self._tell(node_id)
         self._links.on_link.append(self._tell_soon)
         # A new peer's link can exist before the registry lists the peer.
         self._table.on_change.append(self._tell_soon)
@@ -72,12 +75,18 @@ class LeaveNotices:
         self._runtime.loop.call_soon(self._tell, node_id)
 
     def _tell(self, node_id: str) -> None:
-        link = self._links.get(node_id)
-        if link is None or node_id not in self._table.nodes or link in self._is_answered:
+        if node_id == self._runtime.node_id or node_id not in self._table.nodes or not self._table.is_present(node_id):
             return
-        if self._table.is_present(node_id):
+        link = self._links.get(node_id)
+        if link is None and self._has_replacement(node_id):
+            link = self._links.link_to_node(node_id)
+        if link is not None and link not in self._is_answered:
             self._is_answered[link] = False
             link.send_optional_control(LeaveNotice(self._runtime.incarnation))
+
+    def _has_replacement(self, node_id: str) -> bool:
+        """Whether a peer has the id of one of this node's agents. Its sends will wait for that id."""
+        return any(agent_id in self._agent_manager.agents.by_id for agent_id in self._table.nodes[node_id].agents)
 
     def _receive_answer(self, outbox: Outbox, _answer: LeaveAnswer) -> None:
         if isinstance(outbox, Link) and outbox in self._is_answered:

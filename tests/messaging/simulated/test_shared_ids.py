@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
-from tests.support.stops import stop
+from tests.support.stops import by_sigterm, normally, stop
 from zmesh import AgentExists, AgentMessage, Capability, MessageFailed
 from zmesh.testing.environment.control_plane import StatedAddresses
 
@@ -189,3 +189,42 @@ async def test_a_second_copy_answers_only_for_capabilities_that_the_owner_lacks(
     assert await answers_for(Capability("old")) == [b"first"] * 2
     assert await answers_for(Capability("new")) == [b"second"] * 2
     assert await answers_for(WORKER) == [b"first"] * 2
+
+
+async def by_closing(network):
+    await network.unregister_agent(WORKER)
+
+
+async def after_a_drain(network):
+    await network.drain()
+
+
+@pytest.mark.parametrize("ending", [normally, by_sigterm, by_closing, after_a_drain])
+@pytest.mark.parametrize("takes_s", [3, 15])
+@directed
+async def test_a_replacement_sends_its_results_once_the_stopping_owner_has_finished(mesh, takes_s, ending):
+    async def start_worker(name):
+        async def work(message):
+            await asyncio.sleep(takes_s if message.payload == b"long" else 0)
+            await agent.send(SCRIPT, message.payload)
+
+        node = await mesh.node(name, voter=False)
+        agent = await node.agent(WORKER, [WORK.name], work)
+        return node
+
+    results = []
+    desk = await mesh.node("desk")
+    planner = await desk.agent(SCRIPT, handler=lambda message: results.append(message.payload))
+    old = await start_worker("old")
+    await start_worker("new")
+    await asyncio.sleep(6)
+    await desk.call(planner.send, WORKER, b"long")
+    await asyncio.sleep(0.1)
+    stopping = asyncio.create_task(stop(old, ending))
+    await asyncio.sleep(1)
+    for number in range(10):
+        await desk.call(planner.send, WORK, b"%d" % number)
+    await stopping
+    await stop(old)
+    await mesh.until(lambda: len(results) == 11, 5)
+    assert results == [b"long", *(b"%d" % number for number in range(10))]
