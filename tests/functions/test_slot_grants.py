@@ -94,10 +94,11 @@ async def test_waiting_calls_end_when_the_last_worker_or_their_own_node_goes(mes
     await b.leave()
     with pytest.raises(zmesh.PeerLost, match="left"):
         await of_b
-    await only.node.call(only.agent.close)
+    closing = only.node.call(only.agent.close)
     with pytest.raises(zmesh.UnknownFunction):
         await of_a
     assert not running.done()
+    await closing
 
 
 @directed

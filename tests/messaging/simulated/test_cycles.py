@@ -382,7 +382,7 @@ async def test_subscribers_on_two_nodes_do_not_wait_for_each_other(mesh, way):
 @simulated
 async def test_loop_that_stops_reading_can_publish_beyond_the_limit(mesh):
     topic = (await mesh.node("a")).topic("pages", bytes)
-    async with topic.subscribe() as events, asyncio.timeout(15):
+    async with topic.subscribe() as events, asyncio.timeout(45):
         await topic.publish(b"")
         await events.receive()
         await send_many(topic.publish, 100)

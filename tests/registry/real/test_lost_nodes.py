@@ -39,11 +39,14 @@ async def test_what_is_sent_to_a_node_whose_data_port_nobody_reaches_is_reported
             a, b = await mesh.pair(timings=timings, unix_sockets=False, tls=False)
             seven, _ = await agents(a, b)
             sending = (seven.send(9, bytes(60_000)) for _ in range(40))  # more than there is credit for
-            receipts = await asyncio.wait_for(asyncio.gather(*sending), PATIENCE_S)
+            results = await asyncio.wait_for(asyncio.gather(*sending, return_exceptions=True), PATIENCE_S)
+            # A send that was still waiting for credit raises the error itself.
+            receipts = [result for result in results if not isinstance(result, zmesh.PeerLost)]
+            assert 0 < len(receipts) < 40
             for receipt in receipts:
                 with pytest.raises(
                     zmesh.PeerLost, match="node b is alive, but this node could not connect to it for 1 s"
                 ):
                     await receipt.delivered(PATIENCE_S)
-            assert a.statistics().lost_peer_lost == 40
+            assert a.statistics().lost_peer_lost == len(receipts)
             assert [info.node_id for info in a.registry.nodes(zmesh.NodeStatus.ACTIVE)] == ["a", "b"], "it lives"
