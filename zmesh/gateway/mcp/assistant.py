@@ -319,8 +319,9 @@ class Assistant:
         return None
 
     def close(self) -> None:
-        """Stop following the assistant's rights, because its agent is closed."""
+        """Prepare the closing of the agent, which would wait for the handlers of unacknowledged messages."""
         self._subscriptions.close()
+        self.inbox.buffer.close()
 
     async def wait_until_registered(self) -> None:
         """Wait until the assistant has joined the mesh, or ``set_join_error`` has reported an error."""
