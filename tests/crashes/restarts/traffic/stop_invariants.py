@@ -7,7 +7,7 @@ from math import inf
 
 from tests.crashes.restarts.model import Violation
 from tests.crashes.restarts.traffic.application import AFTER_CLOSE_S
-from tests.crashes.restarts.traffic.history import NEWS_S, TRANSIT_S, Call, History, Message, Process
+from tests.crashes.restarts.traffic.history import NEWS_S, PRESUMED_DEAD_S, TRANSIT_S, Call, History, Message, Process
 from tests.crashes.restarts.traffic.plan import MOVABLE, PUBLISHED, Kind, Stop
 
 # Running handlers get this long after Ctrl-C.
@@ -22,6 +22,8 @@ LONG_WAIT_S = 10.0
 ID_PATIENCE_S = 5.0
 STOP_S = 2.0
 STOP_BESIDE_CUT_S = 6.0
+# An exit with messages waits out an outage of this length.
+OUTAGE_S = 15.0
 # Nodes that stop together can wait in vain for each other's votes. Docker kills a container after this time.
 JOINT_STOP_S = 10.0
 
@@ -105,6 +107,8 @@ def check_stop_times(history: History) -> Iterator[Violation]:
         limit_s = STOP_S
         if history.disturbed_s(process.stopped_at, process.ended_at):
             limit_s = inf if _has_messages_to_deliver(history, process) else STOP_BESIDE_CUT_S
+        elif _has_messages_to_deliver(history, process) and _has_peer_vanished(history, process):
+            limit_s += OUTAGE_S
         if process.stop is Stop.CLOSE:
             limit_s += AFTER_CLOSE_S
         if process.program.worker is not None:
@@ -129,6 +133,17 @@ def _has_messages_to_deliver(history: History, process: Process) -> bool:
         return bool(sent)
     # What a background task sends to another node is awaited too, until the handlers have ended.
     return any(not each.is_background or each.sent_at < process.handlers_ended_at for each in sent)
+
+
+def _has_peer_vanished(history: History, process: Process) -> bool:
+    """Whether a peer has recently ended behind a cut, and has not been restarted there. That looks like an outage."""
+    for peer in history.processes:
+        is_recent = process.stopped_at - OUTAGE_S - PRESUMED_DEAD_S < peer.ended_at < process.stopped_at
+        is_unnoticed = is_recent and history.is_cut_between([process, peer], peer.ended_at, peer.ended_at)
+        later = [each for each in history.processes if peer.ended_at < each.ready_at < process.stopped_at]
+        if is_unnoticed and all(each.node_name != peer.node_name for each in later):
+            return True
+    return False
 
 
 def _stop_together(one: Process, other: Process) -> bool:
