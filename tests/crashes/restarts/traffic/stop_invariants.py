@@ -191,7 +191,7 @@ def check_sends_to_ended_processes(history: History) -> Iterator[Violation]:
 
 
 def check_duplicate_ids(history: History) -> Iterator[Violation]:
-    """A send raises ``AgentExists``, and names the owner, while the sender's id is another's, and only then."""
+    """A send waits, or raises ``AgentExists`` and names the owner, while its id is another's, and only then."""
     for message in history.messages:
         new = message.sender
         old = new.predecessor
@@ -203,6 +203,9 @@ def check_duplicate_ids(history: History) -> Iterator[Violation]:
                 yield Violation("is refused for its own id", message.kind, f"{message}: {message.error}")
         elif message.kind not in PUBLISHED and not (is_refused and old.node_name in message.error):
             due_at = max(message.sent_at, new.ready_at + ID_PATIENCE_S) + TRANSIT_S
+            # The send waits for an owner that is stopping.
+            if min(old.drain_began_at, old.stopped_at) < due_at:
+                due_at = inf
             if min(message.returned_at, due_at) < min(old.handlers_ended_at, new.stopped_at):
                 yield Violation(
                     "does not name the id's owner", message.kind, f"{message}: {message.error or 'no error'}"
