@@ -109,6 +109,24 @@ async def test_work_moves_on_from_a_process_whose_node_has_restarted_with_a_lowe
 
 
 @directed
+async def test_host_removes_an_earlier_process_with_its_own_incarnation(mesh):
+    hub = await hub_of(mesh)
+    robot = await mesh.node("robot", voter=False)
+    # With a clock that is behind, the next incarnation depends only on the stored one.
+    stored = robot.host.incarnation
+    robot.host.clock.step_wall(-3600.0)
+    incarnations = []
+    for _ in range(2):
+        robot.host.restore_disk({})
+        robot.host.incarnation = stored
+        await hub.start()
+        await robot.start()
+        await robot.call((await _offer(robot)).request, "key", timeout_s=5.0)
+        incarnations.append(robot.network.registry.incarnation_of("robot"))
+    assert incarnations[0] == incarnations[1]
+
+
+@directed
 async def test_host_that_starts_removes_those_that_have_ended_before(mesh):
     a = await mesh.node("a")
     await a.call((await _offer(a)).request, "key")

@@ -216,6 +216,7 @@ class KeyedHost:
         for number, slot in enumerate(table.slots):
             if slot.owner != self._agent_id:
                 self._runner.drop(number)
+        self._revoke_namesakes()
 
         # All further steps need a lease, and a table that already shows this host.
         if term is None or term.is_lost:
@@ -354,6 +355,17 @@ class KeyedHost:
             if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
                 self._revoking.add(host.lease)
                 self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
+
+    def _revoke_namesakes(self) -> None:
+        """Revoke the lease of an earlier process with this one's incarnation, which a restored disk can repeat.
+
+        Other hosts take that process for this one, and this one could not register until the lease had expired.
+        """
+        for host in self._table.hosts.values():
+            is_namesake = host.entry.process == self._entry.process and host.entry.agent_id != self._agent_id
+            if is_namesake and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._store.held_leases.end_soon(host.lease)
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         try:
