@@ -361,11 +361,11 @@ class KeyedHost:
 
         Other hosts take that process for this one, and this one could not register until the lease had expired.
         """
+        held_leases = self._store.held_leases
         for host in self._table.hosts.values():
-            is_namesake = host.entry.process == self._entry.process and host.entry.agent_id != self._agent_id
-            if is_namesake and host.lease not in self._revoking:
-                self._revoking.add(host.lease)
-                self._store.held_leases.end_soon(host.lease)
+            is_namesake = host.entry.process == self._entry.process and host.lease not in held_leases
+            if is_namesake and not held_leases.is_ending(host.lease):
+                held_leases.end_soon(host.lease)
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         try:

@@ -108,6 +108,9 @@ class HeldLeases:
     def __len__(self) -> int:
         return len(self._held)
 
+    def __contains__(self, lease_id: int) -> bool:
+        return lease_id in self._held
+
     @property
     def is_closed(self) -> bool:
         return self._revoker.is_closed
