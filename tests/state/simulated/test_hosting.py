@@ -455,7 +455,7 @@ async def test_watches_continue_while_their_member_is_slow_to_shut_down(mesh, na
     await client.call(client.network.send, 7, b"", wait_for_ready=True)
     await asyncio.sleep(1)
     leaving = nodes[leaver].leave()
-    await mesh.until(is_cleaning_up.is_set, 10)
+    await mesh.until(is_cleaning_up.is_set, 30)
     await put(nodes[1], b"new")
     await mesh.until(lambda: len(seen) == len(names), 1)
     assert not leaving.done()

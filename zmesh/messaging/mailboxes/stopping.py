@@ -289,5 +289,6 @@ def _may_be_answer(batch: Batch) -> bool:
 
 
 def _mark_late(agent: _StoppingAgent, batch: Batch) -> None:
-    message = batch.peek()[0]
-    agent.first_late.setdefault(message._origin, message._number)
+    # The inbox may have withdrawn all messages of a durable batch.
+    if messages := batch.peek():
+        agent.first_late.setdefault(messages[0]._origin, messages[0]._number)
