@@ -12,6 +12,7 @@ import pytest
 
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
+from tests.support.stops import by_ctrl_c
 from zmesh.node.own_record import OwnRecord
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.recovery import recovered_id
@@ -516,7 +517,8 @@ async def test_a_shutdown_waits_for_a_message_to_a_frozen_watcher(mesh, moment):
     sender = await leaver.agent(8, handler=send_and_wait)
     await leaver.call(leaver.network.send, 8, b"")
     await asyncio.sleep(0.1)
-    leaving = leaver.leave()
+    # Ctrl-C cancels the handler after 1 s.
+    leaving = leaver.call(by_ctrl_c, leaver.network)
     await asyncio.sleep(2)
     assert not leaving.done()
     watcher.host.resume()

@@ -21,7 +21,8 @@ async def beside_frozen_former_node(mesh, work_s=0.001):
     await asyncio.sleep(1)
     frozen.host.pause()
     agent = await packer.register(first, work_s=work_s)
-    await asyncio.sleep(1)
+    # Beside a frozen member, the news takes about a second.
+    await mesh.until(lambda: shop.network.registry.home_of(agent.agent_id) == first.network.node_id, 2)
     return shop, first, frozen, packer, agent
 
 
