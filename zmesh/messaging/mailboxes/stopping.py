@@ -12,6 +12,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from zmesh.base.backoff import Backoff
+from zmesh.messaging.losses import way_back
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import RunningHandler
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -284,7 +285,7 @@ def _may_be_needed(mailbox: Mailbox, batch: Batch) -> bool:
 
 
 def _may_be_answer(batch: Batch) -> bool:
-    outbox = batch.origin and batch.origin.outbox
+    outbox = way_back(batch.origin)
     return batch.reply_to is None and outbox is not None and outbox.has_carried_messages
 
 
