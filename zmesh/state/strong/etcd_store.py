@@ -175,6 +175,9 @@ class EtcdService:
         self.client.report_absence(self._incidents, is_quiet=False)
         return now + POLL_S
 
+    def begin_shutdown(self) -> None:
+        """Nothing to announce: this node has no vote."""
+
     async def leave(self) -> bool:
         """Nothing to hand over: the store continues without this node."""
         return True

@@ -499,6 +499,12 @@ class GroupDeparture:
         # This node ran that voter when its shutdown began.
         self._former_member = ""
 
+    def begin(self) -> None:
+        """Let a learner decline votes at once, because its handlers may delay ``leave`` by the grace period."""
+        replica = self._host.replica
+        if replica is not None and self._host.primary_name not in replica.status().configuration.electorate:
+            self._announcer.decline_vote()
+
     async def leave(self) -> bool:
         """Stop running replicas. Returns whether the store may continue without this node.
 
