@@ -22,6 +22,7 @@ from zmesh import (
     NodeStatus,
     PeerLost,
     RequestTimeout,
+    UnknownAgent,
     UsageError,
 )
 from zmesh.messaging.links import link_table
@@ -319,8 +320,10 @@ class Sender:
                 await asyncio.sleep(0.05)
                 if network.registry.agent(1) is not None:
                     self.last += 1
-                    receipt = await agent.send(1, b"%d" % self.last)
-                    group.create_task(self.wait(self.last, receipt))
+                    # The registry still lists an agent whose process is known to have ended.
+                    with suppress(UnknownAgent):
+                        receipt = await agent.send(1, b"%d" % self.last)
+                        group.create_task(self.wait(self.last, receipt))
 
     async def wait(self, number: int, receipt: Any) -> None:
         try:
