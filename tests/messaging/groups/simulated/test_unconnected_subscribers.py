@@ -132,3 +132,29 @@ async def test_publisher_that_ends_first_counts_what_the_subscriber_lacks(mesh, 
         await asyncio.sleep(10)
         await asyncio.wait_for(fleet.robot.leave(), exit_s)
     assert statistics.lost_peer_lost == 1
+
+
+@pytest.mark.parametrize("size", ["small", "wide"])
+@pytest.mark.parametrize("restart_at_s", [0, 12, LONG_S])
+@directed
+async def test_subscriber_that_restarts_during_an_outage_gets_the_events_since_it_has_joined(
+    mesh, monkeypatch, size, restart_at_s
+):
+    if size == "wide":
+        near_size(monkeypatch, 2)
+    fleet = await Fleet().start(mesh)
+    await fleet.publish(b"first")
+    await mesh.until(lambda: fleet.member.payloads, 5)
+    # These exceed the publisher's history.
+    payloads = [bytes([number]) * 200_000 for number in range(40)]
+    with mesh.partition("robot"):
+        await fleet.publish(b"for the former process")
+        await asyncio.sleep(restart_at_s + 1)
+        await fleet.collector.start()
+        member = await fleet.collector.call(Member.join, fleet.collector.network, "readings.*")
+        await asyncio.sleep(5)
+        for payload in payloads:
+            await fleet.publish(payload)
+    await mesh.until(lambda: len(member.payloads) >= len(payloads), 40)
+    assert (member.payloads, member.missed) == (payloads, [])
+    await mesh.until(lambda: not fleet.kept.size_bytes, 5)

@@ -35,10 +35,11 @@ class AbsentSubscribers:
         self._topics = topics
         self._open_topic = open_topic
 
-    def begin(self, node_id: str, incarnation: int, listed: tuple[str, ...]) -> None:
+    def begin(self, node_id: str, incarnation: int, listed: tuple[str, ...]) -> bool:
         """Keep the frames of a node's subscriptions from now on. Call this before the publisher forgets those.
 
-        ``listed`` has the subscriptions that this node knows only from the other's record.
+        ``listed`` has the subscriptions that this node knows only from the other's record. Returns False if the node
+        has no subscriptions, or is absent already.
         """
         patterns = self._parts.patterns.of(node_id)
         absence = Absence(incarnation, self._runtime.clock(), patterns, positions={}, missing=0, listed=listed)
@@ -50,11 +51,11 @@ class AbsentSubscribers:
                 absence.positions[topic.origin.group or ""] = subscriber.position
             if topic.origin.group is not None:
                 absence.missing += topic.machine.next_record - subscriber.position
-        if absence.subscriptions and node_id not in self._kept.absences:
-            self._kept.begin_absence(node_id, absence)
-            # Nothing limits the socket's queue for a node that is no subscriber.
-            self._parts.publish_socket.cut(node_id)
-            self._runtime.timers.wake(TimerGroup.TOPICS)
+        if not absence.subscriptions or node_id in self._kept.absences:
+            return False
+        self._kept.begin_absence(node_id, absence)
+        self._runtime.timers.wake(TimerGroup.TOPICS)
+        return True
 
     def restore(self, record: NodeRecord, may_subscribe: Callable[[str], bool]) -> list[str]:
         """End a node's absence, and add it to its former topics. Returns the patterns that it still wants.
