@@ -186,7 +186,7 @@ class ReplicaIdTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
 
 
 class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks the receiver to stand in for unavailable replicas, by keeping a copy until they have all its writes."""
+    """Asks the receiver to keep a copy of a shard until the replicas that it knows of have all its writes."""
 
     shard: ShardNumber
 

@@ -102,6 +102,21 @@ def test_a_fallback_replica_keeps_a_copy_before_it_knows_that_the_replica_is_gon
     assert mesh.machines["b"].shard(NUMBER) is None
 
 
+def test_leaving_node_hands_over_to_a_replica_that_has_not_read_the_epoch() -> None:
+    mesh = Mesh("ab", only(NUMBER, "a"), AntiEntropySettings(linger_s=1.0))
+    leaving = mesh.machines["a"]
+    mesh.shard("a", NUMBER).increment(KEY, 1)
+    mesh.do("a", leaving.place(mesh.now, mesh.epoch + 1, only(NUMBER, "b"), only(NUMBER, "a")))
+    for _ in range(3):
+        mesh.settle()
+        mesh.do("a", leaving.hand_over(lambda _node: True))
+        mesh.run_for(0.2)
+    assert leaving.has_handed_over(lambda _node: True)
+    mesh.remove("a")
+    mesh.run_for(10.0)
+    assert count(mesh, "b") == 1
+
+
 # -- replicas that are handed on ---------------------------------------------------------------------------------------
 
 

@@ -402,8 +402,8 @@ class AntiEntropy:
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
             for node in copy.replicas_lacking_data(is_up, to_all=to_all):
-                if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.awaited_digests:
-                    # The node may not know yet that it is a fallback replica.
+                if node not in copy.awaited_digests:
+                    # The node may not know that it is a replica: it may be a fallback, or unable to read the epoch.
                     self._effects.send(node, KeepCopy(copy.number))
                 asked.setdefault(node, []).append(copy)
         for node, copies in asked.items():
