@@ -7,9 +7,11 @@ from itertools import pairwise
 import pytest
 
 import zmesh
-from tests.support.directed import directed, hub_of
+from tests.support.directed import directed, hub_of, three_voters
+from tests.support.real_meshes import node_of
 from zmesh.coordinator.periodic import parse_interval
 from zmesh.coordinator.singletons import VALIDITY_S, validity_s_of, with_term
+from zmesh.testing import between
 
 pytestmark = pytest.mark.computes
 
@@ -237,6 +239,25 @@ async def test_separate_outages_do_not_delay_a_take_over(mesh, outages):
     assert first.incidents("slow_lease") == []
     mesh.kill("first")
     await work.until_begun("first", "hub", within_s=2.0)
+
+
+@directed
+async def test_elections_in_a_row_do_not_count_as_a_slow_store(mesh):
+    work = Work(mesh)
+    await three_voters(mesh)
+    first = await mesh.node("first", voter=False)
+    await work.offer(first)
+    await work.until_begun("first")
+    store = node_of(first.network).state_host.strong.client
+    for _ in range(4):
+        # Each voter is alone, but the holder reaches them all.
+        with mesh.rules(*between(["hub"], ["b", "c"]), *between(["b"], ["c"])):
+            await asyncio.sleep(3.0)
+        # The next outage begins when the waiting renewal has been answered, and before another is sent.
+        await first.call(store.renew, [], 10.0)
+        await asyncio.sleep(0.03)
+    await asyncio.sleep(3.0)
+    assert first.incidents("slow_lease") == []
 
 
 @directed

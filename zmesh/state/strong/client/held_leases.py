@@ -98,8 +98,8 @@ class HeldLeases:
         # This is the error of the last renewal, or None if that has succeeded.
         self._failure: NetworkError | None = None
 
-        # The last measured renewal was answered at this time.
-        self._measured_at = -inf
+        # A renewal that was sent before this time is not measured: it overlaps an outage, or a measured renewal.
+        self._measure_from = -inf
         # The recent renewals took this long, oldest first.
         self._durations_s = deque([0.0] * LATENCY_SAMPLES, LATENCY_SAMPLES)
         # The coordinator reads this estimate of their latency, to choose the validity of its leases.
@@ -159,6 +159,10 @@ class HeldLeases:
         return lease_id in self._revoker.pending
 
     # -- renewing ------------------------------------------------------------------------------------------------------
+
+    def record_outage(self, seen_at: float) -> None:
+        """Keep the renewals that were open at ``seen_at``, when the store had no leader, from counting as slow."""
+        self._measure_from = max(self._measure_from, seen_at)
 
     async def _renewal_loop(self) -> None:
         """Renew the leases that are due, and drop those that have expired, for as long as any is held."""
@@ -269,11 +273,11 @@ class HeldLeases:
         self._failure = None
 
         # Update the estimate of the latency. Renewals that have waited for the same outage count only once.
-        if asked_at >= self._measured_at:
-            self._measured_at = self._clock()
-            self._durations_s.append(self._measured_at - asked_at)
-            # Only two slow renewals in a row count, because an outage or an election delays just one. Two quick ones in
-            # a row lower the estimate at once, because long leases are seldom renewed.
+        if asked_at >= self._measure_from:
+            self._measure_from = self._clock()
+            self._durations_s.append(self._measure_from - asked_at)
+            # Only two slow renewals in a row count, because a silent outage delays just one. Two quick ones in a row
+            # lower the estimate at once, because long leases are seldom renewed.
             # For example, the durations 1, 1, 9, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
             sustained_s = max(min(pair) for pair in pairwise(self._durations_s))
             *_, previous_s, latest_s = self._durations_s

@@ -442,6 +442,7 @@ class StrongClient(StrongStore):
             )
             return first + rest
         answer = await self._requests.ask(lambda request_id: RenewLeases(request_id, leases), timeout_s)
+        self.held_leases.record_outage(self._requests.outage_seen_at)
         if isinstance(answer, LeasesRenewed):
             return answer.leases
         raise MinorityPartition("the Raft store has no leader")
