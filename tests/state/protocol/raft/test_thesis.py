@@ -427,6 +427,18 @@ def test_rivals_whose_pre_votes_cross_do_not_split_the_vote_again() -> None:
     assert group.leaders == ["a"]
 
 
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_after_a_split_vote_a_node_that_grants_a_pre_vote_lets_that_rival_go_first(names: str) -> None:
+    early, late = names
+    group = Group("abc")
+    group.cut = {"c": None}
+    group.add(late, term=1, vote=late)
+    # The rival's request arrives just before the timeout of the other node.
+    group.now = group.rafts[late].next_deadline() - 0.01
+    group.tell(late, early, VoteRequest(GROUP_ID, 2, 0, 0, True, False))
+    assert group.rafts[late].next_deadline() >= group.now + min(group.settings.election_timeout_s)
+
+
 def test_a_rival_that_cannot_win_delays_a_candidate_only_once() -> None:
     group = _rivals_after_a_split_vote()
     group.cut = {}

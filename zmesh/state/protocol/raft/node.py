@@ -278,16 +278,20 @@ class Raft:
             state.send(sender, VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=True))
 
     def _yield_to_rival(self, now: float, rival: str) -> None:
-        """After a rest, or a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
+        """Restart the election timeout after granting a rival's pre-vote, if a split vote is likely.
 
         Random timeouts do not separate candidates if a message takes about as long as they differ: both win their
-        pre-votes, and split the vote. The timeouts of a rest differ least. A node yields only once per term, since the
-        rival may be unable to win.
+        pre-votes, and split the vote. So after a term that has elected nobody, a node lets an earlier rival go first.
+        If their pre-votes cross, the name that sorts first wins, also after a rest, whose timeouts differ least. A node
+        yields only once per term, since the rival may be unable to win.
         """
         state = self.state
-        is_split_likely = state.term > state.log.last_term or state.term == self._rested_term
-        may_yield = self.role is Role.PRE_CANDIDATE and self._yielded_term < state.term
-        if may_yield and is_split_likely and rival < state.name:
+        has_election_failed = state.term > state.log.last_term
+        if self.role is Role.PRE_CANDIDATE:
+            should_yield = rival < state.name and (has_election_failed or state.term == self._rested_term)
+        else:
+            should_yield = has_election_failed
+        if should_yield and self._yielded_term < state.term:
             self._yielded_term = state.term
             self.become_follower(now, state.term)
 
