@@ -11,8 +11,8 @@ install = [ -x $(BIN)/uv ] && $(UV) $(1) || $(BIN)/python $(PIP) $(1)
 
 # Debian splits ensurepip into python3-venv. Where that is missing, the machine's own pip fills an environment made without.
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "zmesh needs Python 3.11 or newer, and $(PYTHON) is $$($(PYTHON) -V 2>&1): try make PYTHON=python3.11" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+	  echo "zmesh needs Python 3.14 or newer, and $(PYTHON) is $$($(PYTHON) -V 2>&1): try make PYTHON=python3.14" >&2; exit 1; }
 	@if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then \
 	  $(PYTHON) -m venv $(VENV); \
 	else \
@@ -91,15 +91,15 @@ servers: $(VENV)/.installed-dev
 	@echo '== unpacking etcd, Consul and Prometheus into build/rivals, unless this machine has them'
 	@$(BIN)/python -m tests.support.downloads >/dev/null
 
-# Many users have a newer Python than the tests, and one of conda-forge's, which lacks some names of Linux's.
+# .python-version is not the newest Python, because sqlcipher3 and onnxruntime have no builds for that.
 NEWER := build/newer-python
 $(NEWER)/.installed: pyproject.toml
-	@echo '== installing Python 3.14 into $(NEWER), with micromamba'
-	@if command -v micromamba >/dev/null && micromamba create -y -q -p $(NEWER) -c conda-forge python=3.14 pip >/dev/null && \
-	  $(NEWER)/bin/python $(PIP) --root-user-action=ignore -e '.[uvloop]' pytest; then \
+	@echo '== installing Python 3.15 into $(NEWER), with micromamba'
+	@if command -v micromamba >/dev/null && micromamba create -y -q -p $(NEWER) -c conda-forge python=3.15 pip >/dev/null && \
+	  $(NEWER)/bin/python $(PIP) --root-user-action=ignore $(DEV_PACKAGES); then \
 	  touch $@; \
 	else \
-	  echo "note: the test on a newer Python is skipped: micromamba has not installed one" >&2; \
+	  echo "note: the tests on a newer Python are skipped: micromamba has not installed one" >&2; \
 	fi
 
 # The lowest versions that pyproject.toml allows, for tests/project/test_lowest_versions.py.

@@ -23,7 +23,7 @@ jobs:
         part: [check, quick, computes, real, system]
     # The tests install Debian's packages, and create network namespaces and mounts as root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_origin
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, UsageError
@@ -24,16 +24,8 @@ logger = logging.getLogger("zmesh.patterns")
 
 Body = Any  # The user sees a message as a list of frames or, with a codec, as one value.
 
-# ``Value`` is the type of what an object receives. Only type checkers see its default, which Python 3.11 does not
-# support.
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    Value = TypeVar("Value", default=Any)
-else:
-    from typing import TypeVar
-
-    Value = TypeVar("Value")
+# The type of what an object receives.
+Value = TypeVar("Value", default=Any)
 
 UNDECODABLE: Final = "a message on the topic %(topic).200r was dropped: %(reason)r"
 # These are the numpy ``dtype.kind`` codes of arrays that can be rebuilt from a dtype name, a shape and raw bytes.
@@ -125,7 +117,8 @@ class ValueCodec(FrameCodec[Any]):
     encodes_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
-        from zmesh.serialization import encoding  # The lazy import speeds up programs that send only bytes.
+        # The lazy import speeds up programs that send only bytes.
+        from zmesh.serialization import encoding, graph
 
         super().__init__(max_frame_bytes)
         self._encoding = encoding
@@ -135,6 +128,7 @@ class ValueCodec(FrameCodec[Any]):
             self._reader = encoding.reader_of(kind)
         except encoding.Mismatch as error:
             raise ConfigurationError(f"codec={encoding.name_of(kind)} cannot be used: {error}") from None
+        self._expects_array = isinstance(self._reader.type.core, graph.Array)
         self._write = encoding.message_writer(self._reader, as_json=as_json)
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
@@ -182,8 +176,7 @@ class ValueCodec(FrameCodec[Any]):
         """
         if self._kind is Any:
             return array
-        expects_array = array.ndim > 0 and (get_origin(self._kind) or self._kind) is type(array)
-        if expects_array:
+        if self._expects_array and array.ndim > 0:
             with suppress(self._encoding.Mismatch):
                 if self._reader.read(self._encoding.write(array[:0])).dtype == array.dtype:
                     return array

@@ -29,8 +29,6 @@ def test_a_program_leaves_after_its_last_thread_and_its_last_exit_function(worke
             while True:
                 call(0)
 
-        if sys.version_info[:2] == (3, 12) and sys.version_info.micro < 3:
-            call(0)  # these versions start no thread later
         threading.Thread(target=late).start()
         threading.Thread(target=endless, daemon=True).start()
         sys.exit()
@@ -40,7 +38,6 @@ def test_a_program_leaves_after_its_last_thread_and_its_last_exit_function(worke
 
 
 @pytest.mark.slow
-@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="these versions start no thread at exit")
 def test_an_exit_function_can_make_the_first_call(worker):
     assert output_of(worker, "import atexit; atexit.register(lambda: print(call(2)))") == ["4"]
     worker.check_clients_have_left(1)

@@ -66,7 +66,7 @@ class _Interrupter:
 
 
 def is_in_pyzmq_traceback(frame: FrameType | None) -> bool:
-    """From Python 3.12, pyzmq runs Python code to create an entry of a traceback, and discards its exceptions."""
+    """pyzmq runs Python code to create an entry of a traceback, and discards its exceptions."""
     return frame is not None and frame.f_code.co_filename.endswith("_zmq.py")
 
 

@@ -25,7 +25,7 @@ from packaging.requirements import Requirement
 from tests.support.namespaces import Machine, make_machines
 
 ROOT = Path(__file__).parents[2]
-PYTHON_VERSION = "3.13"
+PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
 WINE = "/usr/lib/wine/wine64"
 BUILD = ROOT / "build" / "wine"
 PYTHON = BUILD / "python"

@@ -13,7 +13,7 @@ from tests.tools.programs import Program, environment
 MAX_NODE_BYTES = 3_900_000
 MAX_SCRIPT_BYTES = 305_000
 # Each version of Python compiles to another size, so the budgets apply to the oldest supported one, which CI uses.
-HAS_BUDGETS = sys.version_info[:2] == (3, 11)
+HAS_BUDGETS = sys.version_info[:2] == (3, 14)
 
 NODE = """
 import sys

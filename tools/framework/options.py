@@ -123,8 +123,8 @@ class NodeSettings(CommonSettings):
         own["grace_period_s"] = self.grace_period_s
         own["store_limit_bytes"] = self.store_limit_bytes
         own["hang_timeout_s"] = self.hang_timeout_s
-        # Zero-argument super() does not work in a dataclass with slots before Python 3.14.
-        return CommonSettings.network_config(self).with_changes(
+        common = super().network_config()
+        return common.with_changes(
             node_id=self.name,
             listen=self.listen,
             advertise=self.advertise,

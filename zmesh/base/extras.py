@@ -6,13 +6,13 @@ from typing import Final
 
 # This table repeats the extras of pyproject.toml, which is not installed with the package. A test compares the two.
 EXTRAS: Final = {
-    "discovery": ("aiohttp>=3.14", "dnspython>=2.7"),
-    "documents": ("pycrdt>=0.12",),
-    "encryption": ("sqlcipher3>=0.6.2",),
+    "discovery": ("aiohttp>=3.14", "dnspython>=2.9"),
+    "documents": ("pycrdt>=0.14",),
+    "encryption": ("sqlcipher3>=0.6.4",),
     "etcd": ("aiohttp>=3.14",),
-    "gateway": ("starlette>=1.0", "uvicorn>=0.53", "h11>=0.16", "websockets>=15"),
-    "metrics": ("prometheus-client>=0.22",),
-    "reload": ("watchfiles>=1.0",),
+    "gateway": ("starlette>=1.11", "uvicorn>=0.59", "h11>=0.16", "websockets>=17.4"),
+    "metrics": ("prometheus-client>=0.27",),
+    "reload": ("watchfiles>=1.3",),
 }
 
 

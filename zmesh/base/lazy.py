@@ -1,4 +1,4 @@
-"""Lazy imports and cached properties that are safe in a program that forks.
+"""Lazy imports that are safe in a program that forks.
 
 zmesh imports most of its modules on first use, so that programs start quickly. An import can therefore happen at any
 time, on any thread. If another thread forks meanwhile, the child inherits the module's import lock, and would wait for
@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from types import FrameType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, ForwardRef
+from typing import Any, Final, ForwardRef
 
 from zmesh.base.process.tracebacks import is_user_file
 
@@ -30,22 +30,6 @@ FORK_POLL_S: Final = 0.002
 
 # ``load`` holds this lock during an import, and the fork hook holds it during a fork.
 _load_lock = threading.RLock()
-
-if TYPE_CHECKING:
-    from functools import cached_property as cached_property  # noqa: TID251  # type checkers know it
-else:
-
-    class cached_property(functools.cached_property):  # noqa: N801, TID251  # it replaces that class
-        """A cached property without a lock, as Python has it since 3.12.
-
-        In Python 3.11, all instances share one lock for each such property, and a forked child can inherit it.
-        """
-
-        def __get__(self, instance: object, owner: type | None = None) -> Any:
-            if instance is None:
-                return self
-            # If two threads compute the value at once, both get the first result.
-            return vars(instance).setdefault(self.attrname, self.func(instance))
 
 
 def load(name: str) -> ModuleType:

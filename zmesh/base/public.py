@@ -30,8 +30,8 @@ def exported_from(module: str) -> Callable[[Exported], Exported]:
 def _evaluate_annotations(cls: type) -> None:
     """Replace the class's string annotations by types, while ``__module__`` still names the file that defines it.
 
-    ``typing.get_type_hints``, msgspec and pydantic would later look for their names in the public module. Since
-    Python 3.14 they even do so for a ``ForwardRef`` that names its module.
+    ``typing.get_type_hints``, msgspec and pydantic would later look for their names in the public module. They
+    even do so for a ``ForwardRef`` that names its module.
     """
     annotations = cls.__annotations__
     dataclass_fields = vars(cls).get("__dataclass_fields__", {})

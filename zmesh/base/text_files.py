@@ -77,17 +77,14 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise _with_advice(str(error), text) from None
+        raise _with_advice(error.msg, error.lineno, text) from None
     except RecursionError:
         raise InvalidToml("its values are nested too deeply", line=0) from None
 
 
-def _with_advice(message: str, text: str) -> InvalidToml:
-    # Before Python 3.14, only the message of tomllib's error has its position.
-    reason, _, position = message.rpartition(" (at ")
+def _with_advice(reason: str, line: int, text: str) -> InvalidToml:
     lines = text.removesuffix("\n").split("\n")
-    numbered = re.match(r"line (\d+)", position)
-    line = min(int(numbered[1]), len(lines)) if numbered else len(lines)
+    line = min(line, len(lines))
     section = re.match(r"Cannot declare \('([^']*)',\) twice", reason)
     if section:
         return InvalidToml(f"duplicate section [{section[1]}]: merge the two under one header", line)

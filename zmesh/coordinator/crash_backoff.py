@@ -241,10 +241,7 @@ class CrashBackoff:
 
 
 async def _uncancel(ending: asyncio.Event) -> None:
-    """Withdraw cancellations that the work has left on its task, or it would count as interrupted.
-
-    Before Python 3.13, a ``TaskGroup`` leaves one when a task in it fails.
-    """
+    """Withdraw cancellations that the work has left on its task, or it would count as interrupted."""
     if is_cancelled() and not ending.is_set():
         # Absorb a cancellation that is still pending. If all tasks were cancelled, ``ending`` is set during this wait.
         with suppress(asyncio.CancelledError):

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import collections.abc
 import inspect
-import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from importlib import import_module
+from functools import cached_property, partial
 from typing import Annotated, Any, Final
 
+import annotationlib
 import msgspec
 from msgspec.structs import asdict
 
-from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of
@@ -433,13 +431,9 @@ def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[
 def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Read a signature without failing on annotations that cannot be evaluated.
 
-    By default, Python 3.14 evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
+    By default, ``inspect`` evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
     """
-    if sys.version_info >= (3, 14):
-        # The module is imported by name, because import checks on Python 3.11 do not know it.
-        annotationlib = import_module("annotationlib")
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def _is_context(hint: Any) -> bool:

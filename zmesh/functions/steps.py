@@ -22,13 +22,12 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, count
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from zmesh.base.lazy import cached_property
 from zmesh.errors import UsageError
 from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from math import inf
 from typing import Final
 
 from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.function_history import HistoryRecorder
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.lazy import cached_property
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import IDLE_INTERVAL_S, Timers
 from zmesh.base.records import RecentAgents

@@ -20,13 +20,12 @@ from asyncio import CancelledError
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
 from zmesh.base.bounded import BoundedTable
-from zmesh.base.lazy import cached_property
 from zmesh.base.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
 from zmesh.base.model import AgentMessage, Capability
 from zmesh.base.version import __version__

@@ -25,13 +25,13 @@ import re
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 
-from zmesh.base.lazy import cached_property, load_cached
+from zmesh.base.lazy import load_cached
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.base.text_files import to_utf8

@@ -16,13 +16,13 @@ import enum
 import sys
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import cached_property
 from itertools import chain, repeat
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zmesh.base.lazy import cached_property
 from zmesh.serialization.constraints import Constraint
 from zmesh.serialization.mismatch import Step
 

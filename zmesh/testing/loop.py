@@ -79,7 +79,7 @@ class VirtualLoop(_Loop):
         outer_loop = running_loop()
         outer_hooks = sys.get_asyncgen_hooks()
         outer_task = None if outer_loop is None else asyncio.current_task(outer_loop)
-        # Since Python 3.14, the current task belongs to the thread and not to the loop, so the caller's must be left.
+        # The current task belongs to the thread and not to the loop, so the caller's must be left.
         if outer_loop is not None and outer_task is not None:
             leave_task(outer_loop, outer_task)
         set_running_loop(self)

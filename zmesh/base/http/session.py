@@ -141,7 +141,7 @@ def ssl_error_behind(error: BaseException | None) -> ssl.SSLError | None:
 def tls_context(files: TlsFiles) -> ssl.SSLContext:
     """Create a TLS context. aiohttp's default context would trust only the CAs that existed when it was imported.
 
-    From Python 3.13 on, a default context demands certificate extensions that a plain ``openssl req -x509`` leaves out.
+    A default context demands certificate extensions that a plain ``openssl req -x509`` leaves out.
     The clients of etcd and Consul do not demand them, so that check is turned off. Signatures, validity periods and
     host names are still checked.
     """

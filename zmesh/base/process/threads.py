@@ -1,7 +1,7 @@
 """Runs blocking work in threads, even while the interpreter is shutting down.
 
-Once the main thread has ended, Python closes all thread pools, and versions 3.12.0 to 3.12.2 refuse new threads too.
-Other threads and ``atexit`` functions still run then. A node must be able to serve their calls, and to leave the mesh.
+Once the main thread has ended, Python closes all thread pools. Other threads and ``atexit`` functions still run then.
+A node must be able to serve their calls, and to leave the mesh.
 
 A thread cannot be interrupted, so ``check_cancelled`` lets a served function find out that its call was cancelled.
 """

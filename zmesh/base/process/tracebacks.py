@@ -81,12 +81,10 @@ def release_locals(error: BaseException | None) -> None:
         trace = cause.__traceback__
         while trace is not None:
             frame: FrameType | None = trace.tb_frame
-            # CPython tracks a frame only once it has finished. Before Python 3.13, ``traceback.clear_frames`` would
-            # also close a suspended coroutine, such as a background task that has passed its error to a future.
+            # CPython tracks a frame only once it has finished. The others are in use, and cannot be cleared.
             while frame is not None and gc.is_tracked(frame) and frame not in cleared:
                 cleared.add(frame)
                 frame.clear()
-                _ = frame.f_locals  # Before Python 3.13, this empties the copy that ``locals()`` has left.
                 frame = frame.f_back
             trace = trace.tb_next
 

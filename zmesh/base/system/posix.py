@@ -668,10 +668,6 @@ def _state_of(pid: int) -> _ProcessState | None:
     return _ProcessState(status == _MACOS_STOPPED, not flags & _MACOS_HAS_EXECUTED)
 
 
-def check_python() -> None:
-    """Raise ``ConfigurationError`` if a node needs a newer Python on this system than the package does."""
-
-
 def is_forked() -> bool:
     """Whether this process is a copy of its parent, and runs no program of its own."""
     state = _state_of(os.getpid())

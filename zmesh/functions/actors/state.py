@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from functools import (
-    cached_property,  # noqa: TID251  # to recognize those of users
+    cached_property,
 )
 from typing import Any, Final
 from weakref import WeakValueDictionary

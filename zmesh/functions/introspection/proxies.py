@@ -5,10 +5,10 @@ from __future__ import annotations
 import inspect
 import keyword
 import re
+from functools import cached_property
 from inspect import Parameter
 from typing import Annotated, Any, Final, Self
 
-from zmesh.base.lazy import cached_property
 from zmesh.functions.callee import Callee
 from zmesh.serialization.references import Schema, copied, referenced_name, subschemas
 

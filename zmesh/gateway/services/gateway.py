@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable
-from functools import cached_property  # noqa: TID251  # a forked child uses no gateway
+from functools import cached_property
 from time import monotonic
 from typing import Final
 

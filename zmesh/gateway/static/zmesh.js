@@ -1,5 +1,5 @@
 /**
- * zmesh.js: an agent of a zmesh mesh, in a browser or in Node.js (22 and newer).
+ * zmesh.js: an agent of a zmesh mesh, in a browser or in Node.js (26 and newer).
  *
  *     import { connect } from "http://HOST:PORT/zmesh.js";
  *     const mesh = await connect({ token });
@@ -394,9 +394,7 @@ class Session {
     }
     this.#socket = socket;
     let bye = null;
-    let hasOpened = false;
     socket.onopen = () => {
-      hasOpened = true;
       if (this.#socket !== socket) return;
       const { handler, capabilities, metadata, agentId, details } = this.#options;
       const place = { session: this.#name, received: this.#received };
@@ -417,10 +415,6 @@ class Session {
     };
     socket.onclose = ({ code }) => {
       if (this.#socket === socket) this.#lost(code, bye);
-    };
-    socket.onerror = () => {
-      // Node.js 22 reports a connection that could not be opened only in this way.
-      if (this.#socket === socket && !hasOpened) this.#lost(1006, null);
     };
   }
 
@@ -1084,7 +1078,7 @@ function routeOf({ timeoutMs, idleTimeoutMs, priority, choice, key }) {
 /** Connect to a gateway: to the one that this file came from, unless a `url` is given. */
 export async function connect(options = {}) {
   checked("connect", options);
-  if (!globalThis.WebSocket) throw new MeshError("UsageError", "zmesh.js needs a browser, or Node.js 22 or newer");
+  if (!globalThis.WebSocket) throw new MeshError("UsageError", "zmesh.js needs a browser, or Node.js 26 or newer");
   const url = new URL(options.url ?? new URL("v1/socket", import.meta.url), globalThis.location?.href);
   url.protocol = url.protocol.replace("http", "ws");
   if (!url.protocol.startsWith("ws")) {

@@ -44,7 +44,7 @@ class BreakerState(enum.Enum):
     HALF_OPEN = "half-open"
 
 
-# These aliases avoid enum lookups, which cost 100 ns each in CPython 3.11.
+# These aliases avoid enum lookups on the hot path.
 CLOSED, OPEN, HALF_OPEN = BreakerState
 
 

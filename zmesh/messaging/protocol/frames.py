@@ -119,7 +119,7 @@ class Kind(enum.IntEnum):
     INTERLEAVED = 18
 
 
-# These aliases speed up decoding: looking up an enum member costs 100 ns in CPython 3.11.
+# These aliases speed up decoding: an enum member takes three times as long to look up as a global.
 _STREAM = Kind.STREAM
 _MESSAGE = Kind.MESSAGE
 _INTERLEAVED = Kind.INTERLEAVED

@@ -252,7 +252,7 @@ class Verdict(enum.Enum):
     GAP = "gap"
 
 
-# Looking up an enum member costs 100 ns in CPython 3.11, so the hot path uses this global.
+# This alias avoids an enum lookup on the hot path.
 DELIVER: Final = Verdict.DELIVER
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import enum
+from functools import cached_property
 from math import inf
 
 from msgspec import Struct
 
-from zmesh.base.lazy import cached_property
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.messaging.protocol.paths import SubscriberPath
 

@@ -19,6 +19,7 @@ import logging
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from itertools import chain, count, islice
 from pathlib import Path
 from typing import Final
@@ -28,7 +29,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 from nacl.signing import SigningKey
 
-from zmesh.base.lazy import cached_property
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
 from zmesh.security.ca.enrolment import (

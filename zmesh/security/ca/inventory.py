@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +23,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.config import nearest
-from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.ca.authority import Authority, AuthorityStore

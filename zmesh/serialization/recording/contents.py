@@ -15,7 +15,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from copy import copy
-from functools import cached_property, lru_cache  # noqa: TID251  # to recognize those of users
+from functools import cached_property, lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 

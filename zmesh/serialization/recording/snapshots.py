@@ -32,11 +32,11 @@ import sys
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, TypeVar
 
 import msgspec
 
-from zmesh.base.lazy import cached_property
 from zmesh.serialization import arrays, classes, wire
 from zmesh.serialization.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
 from zmesh.serialization.loading import Loader, new_instance

@@ -6,24 +6,15 @@ import logging
 import reprlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from zmesh.errors import ConcurrentWrites, MessageTooLarge, Refused, UsageError
 
-# ``B`` is the type of a key's value, and ``T`` that of a CRDT's values. Only type checkers see their defaults, which
-# Python 3.11 does not support.
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    B = TypeVar("B", default=bytes)
-    T = TypeVar("T", default=Any)
-else:
-    from typing import TypeVar
-
-    B = TypeVar("B")
-    T = TypeVar("T")
+# ``B`` is the type of a key's value, and ``T`` that of a CRDT's values.
+B = TypeVar("B", default=bytes)
+T = TypeVar("T", default=Any)
 
 logger = logging.getLogger("zmesh.state")
 
@@ -142,7 +133,7 @@ def _non_plain_part(value: object) -> object | None:
 def decode_value(data: bytes | int) -> Any:
     """Decode a stored value. A counter's number is returned as it is.
 
-    Raises ``UsageError`` for more than 1,024 levels of nesting, which only Python 3.12 or newer can encode.
+    Raises ``UsageError`` for more than 1,024 levels of nesting.
     """
     try:
         return _decode(data) if isinstance(data, bytes) else data

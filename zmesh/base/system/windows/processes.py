@@ -21,7 +21,6 @@ from functools import cache
 from typing import Final, NoReturn
 
 from zmesh.base.system.windows.api import current_process, kernel32
-from zmesh.errors import ConfigurationError
 
 HANGUP: Final = signal.SIGBREAK  # Ctrl-Break sends this signal.
 
@@ -30,14 +29,6 @@ _JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE: Final = 0x2000
 _JOB_OBJECT_LIMIT_BREAKAWAY_OK: Final = 0x800
 _EXTENDED_LIMITS: Final = struct.Struct("qqINNINII6Q4N")  # The third field is ``LimitFlags``.
 _MAX_EXIT_CODE: Final = 255
-
-
-def check_python() -> None:
-    if sys.version_info < (3, 13):
-        raise ConfigurationError(
-            "on Windows, a node needs Python 3.13 or newer, because the clocks of older versions advance only every "
-            "16 ms: install a newer Python"
-        )
 
 
 @cache

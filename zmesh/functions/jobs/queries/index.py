@@ -8,11 +8,11 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from math import inf
 from operator import attrgetter
 from typing import Final
 
-from zmesh.base.lazy import cached_property
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter

@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cached_property
 from typing import NamedTuple, Protocol
 
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.lazy import cached_property
 from zmesh.base.model import NodeStatus
 from zmesh.errors import KeystoreError
 from zmesh.messaging.runtime import NodeRuntime

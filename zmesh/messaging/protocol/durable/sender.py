@@ -45,7 +45,7 @@ class OutboxState(enum.Enum):
     ENDED = "ended"
 
 
-# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
+# These aliases avoid enum lookups on the hot path.
 WAITING = OutboxState.WAITING
 UNACKED = OutboxState.UNACKED
 ENDED = OutboxState.ENDED

@@ -98,7 +98,7 @@ class _Contact(enum.Enum):
     GIVEN_UP = "given_up"
 
 
-# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
+# These aliases avoid enum lookups on the hot path.
 _TRYING: Final = _Contact.TRYING
 _ANSWERED: Final = _Contact.ANSWERED
 _GIVEN_UP: Final = _Contact.GIVEN_UP

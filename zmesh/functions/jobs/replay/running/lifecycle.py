@@ -128,8 +128,7 @@ class Lifecycle:
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
         if self._main_task is not None and self.state is not AttemptState.STOPPED:
-            # The count can exceed 1: before Python 3.13, a failed TaskGroup can cancel its parent task without calling
-            # ``uncancel()`` afterwards.
+            # The count can exceed 1, because the job's code may cancel its task too.
             while self._main_task.cancelling():
                 self._main_task.uncancel()
         self._main_task = None
