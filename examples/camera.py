@@ -51,7 +51,7 @@ async def watch(slow_s: float) -> None:
             # ``frombuffer`` creates a view of the payload, without copying it.
             picture = np.frombuffer(message.payload, np.uint8, offset=HEAD.size).reshape(SHAPE)
             age_ms = 1000 * (time.time() - taken_at)
-            print(f"picture {number}: the stripe is at {picture[0, :, 0].argmax()}, {age_ms:.0f} ms ago")
+            print(f"picture {number}: the stripe is at {np.argmax(picture[0, :, 0])}, {age_ms:.0f} ms ago")
             await asyncio.sleep(slow_s)
 
 

@@ -35,7 +35,7 @@ async def tell(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
             if said % 100 == 0:
                 await message.progress(said / len(words), f"{said} words told")
         print(f"told all {said} words")
-    except (GeneratorExit, asyncio.CancelledError):
+    except GeneratorExit, asyncio.CancelledError:
         print(f"the listener left after {said} words were told")
         raise
 

@@ -33,7 +33,7 @@ def record(seconds: float = 1.0) -> Recording:
 def loudest_hz(samples: npt.NDArray[np.float32], rate_hz: int) -> float:
     """Return the strongest frequency in the samples."""
     strength = np.abs(np.fft.rfft(samples)).sum(axis=0)
-    return float(np.fft.rfftfreq(samples.shape[1], 1 / rate_hz)[strength.argmax()])
+    return float(np.fft.rfftfreq(samples.shape[1], 1 / rate_hz)[np.argmax(strength)])
 
 
 if __name__ == "__main__":

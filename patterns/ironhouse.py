@@ -272,7 +272,7 @@ class AllowedKeys:
         try:
             mtime_ns = self._directory.stat().st_mtime_ns
             files = {name: self._read(self._directory / name) for name in sorted(os.listdir(self._directory))}
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             # A missing directory allows no keys. Treat it as just changed, so that the next lookup scans again.
             mtime_ns = time.time_ns()
             files = {}

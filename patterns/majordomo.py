@@ -249,7 +249,7 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
         codec = self._codec_for(name)
         return self._join(codec, self._request(name, codec.encode(frames)))
 
-    def stream(self, service: str | bytes, *frames: Any) -> Generator[Value, None, None]:
+    def stream(self, service: str | bytes, *frames: Any) -> Generator[Value]:
         """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -265,7 +265,7 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
         with self._driver.request_lock:
             return list(self._stream(name, frames))
 
-    def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
+    def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes]]:
         has_begun = False
         try:
             with self._driver.request_lock:
@@ -307,7 +307,7 @@ class AsyncMajordomoClient(_MajordomoClient[Value], AsyncHandle[list[bytes]]):
         codec = self._codec_for(name)
         return self._join(codec, await self._request(name, codec.encode(frames)))
 
-    def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Value, None]:
+    def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Value]:
         """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -316,7 +316,7 @@ class AsyncMajordomoClient(_MajordomoClient[Value], AsyncHandle[list[bytes]]):
     async def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
         return [part async for part in self._stream(name, frames, self._raw_codec)]
 
-    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec[Any]) -> AsyncGenerator[Any, None]:
+    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec[Any]) -> AsyncGenerator[Any]:
         # If this task has just broken out of a stream, the event loop needs a moment to close that stream's generator.
         await yield_while_busy(lambda: self._requesting_task is asyncio.current_task())
         if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.

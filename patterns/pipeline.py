@@ -282,7 +282,7 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
             self._abandon_unfinished()
             await completions.aclose()
 
-    async def _completions(self, source: Iterator[Task]) -> AsyncGenerator[TaskDone, None]:
+    async def _completions(self, source: Iterator[Task]) -> AsyncGenerator[TaskDone]:
         """Alternate between submitting tasks and yielding answers, until all are done."""
         while True:
             is_source_slow = self._submit_more(source)
@@ -294,7 +294,7 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
             else:
                 return
 
-    async def _completions_of_async(self, tasks: AsyncIterable[Task]) -> AsyncGenerator[TaskDone, None]:
+    async def _completions_of_async(self, tasks: AsyncIterable[Task]) -> AsyncGenerator[TaskDone]:
         """Yield answers while another asyncio task submits ``tasks``. Raises any exception of the source."""
         has_room = asyncio.Event()
         feeder = asyncio.create_task(self._feed(tasks, has_room))

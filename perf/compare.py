@@ -303,7 +303,7 @@ def stored_rows(path: str) -> list[Row]:
         rows = [Row(**row) for row in json.loads(Path(path).read_text(encoding="utf-8"))]
     except OSError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         rows = []
     if not rows or not all(row.case.partition("/")[0].isdigit() and "," in row.variant for row in rows):
         raise argparse.ArgumentTypeError(f"{path} has no results of --rate; write them with --rate N --json FILE")

@@ -76,7 +76,7 @@ async def _send_all(agent: zmesh.Agent, job: Job, count: int, size: int) -> int:
             receipt = await agent.send(LISTENING, payload, durable=True)
             try:
                 await (receipt.handled(STALL_S) if job.pattern == UNTIL_HANDLED else receipt.delivered())
-            except (zmesh.RequestTimeout, zmesh.MessageFailed):
+            except zmesh.RequestTimeout, zmesh.MessageFailed:
                 continue  # The message counts as lost.
             ended += 1
         return ended

@@ -265,7 +265,7 @@ def main(parent_version: int = 0) -> int:
         # Read without buffering, because a buffer might also consume the ``STOP`` that follows the settings.
         with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as parent:
             config = pickle.load(parent)  # noqa: S301 - The data comes from the parent process.
-    except (EOFError, pickle.UnpicklingError):  # The parent has crashed.
+    except EOFError, pickle.UnpicklingError:  # The parent has crashed.
         return 1
     return zmesh.run(_serve(config))
 

@@ -87,7 +87,7 @@ async def ask(agent: zmesh.Agent, question: bytes) -> bytes:
     while True:
         try:
             return (await agent.request(QUEUE, question, timeout_s=REQUEST_TIMEOUT_S)).payload
-        except (zmesh.RequestTimeout, zmesh.PeerLost, zmesh.UnknownAgent):
+        except zmesh.RequestTimeout, zmesh.PeerLost, zmesh.UnknownAgent:
             await asyncio.sleep(PAUSE_S)
 
 

@@ -25,7 +25,7 @@ def named_routing_id(frame: zmq.Frame) -> bytes:
     routing_id = NamedRoutingId(frame.bytes)
     try:
         routing_id.name = str(frame.get("User-Id"))
-    except (zmq.ZMQError, UnicodeDecodeError):
+    except zmq.ZMQError, UnicodeDecodeError:
         # The context has no authenticator, or one whose names are not strings.
         return frame.bytes
     return routing_id

@@ -117,8 +117,7 @@ class ValueCodec(FrameCodec[Any]):
     encodes_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
-        # The lazy import speeds up programs that send only bytes.
-        from zmesh.serialization import encoding, graph
+        from zmesh.serialization import encoding  # The lazy import speeds up programs that send only bytes.
 
         super().__init__(max_frame_bytes)
         self._encoding = encoding
@@ -128,7 +127,6 @@ class ValueCodec(FrameCodec[Any]):
             self._reader = encoding.reader_of(kind)
         except encoding.Mismatch as error:
             raise ConfigurationError(f"codec={encoding.name_of(kind)} cannot be used: {error}") from None
-        self._expects_array = isinstance(self._reader.type.core, graph.Array)
         self._write = encoding.message_writer(self._reader, as_json=as_json)
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
@@ -176,7 +174,7 @@ class ValueCodec(FrameCodec[Any]):
         """
         if self._kind is Any:
             return array
-        if self._expects_array and array.ndim > 0:
+        if self._reader.reads_array and array.ndim > 0:
             with suppress(self._encoding.Mismatch):
                 if self._reader.read(self._encoding.write(array[:0])).dtype == array.dtype:
                     return array
@@ -201,7 +199,7 @@ def _array_of(header: bytes, data: bytes) -> Any:
         return numpy.frombuffer(data, dtype).reshape(described["shape"])
     except ImportError:
         raise PeerError("the message is a numpy array: install numpy to receive it") from None
-    except (ValueError, TypeError, LookupError, OverflowError, RecursionError, SyntaxError):
+    except ValueError, TypeError, LookupError, OverflowError, RecursionError, SyntaxError:
         raise PeerError(f"expected one value, but the message has 2 frames that are no array: {_SAME_CODEC}") from None
 
 

@@ -85,7 +85,7 @@ def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
 def _view_of(given: Any) -> memoryview:
     try:
         return memoryview(given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UsageError(
             f"a frame must be bytes or another buffer, not {type(given).__name__}: encode it first, or pass "
             "codec='json' to both sides"

@@ -115,7 +115,7 @@ def _has_listener(endpoint: str, path: str) -> bool:
         probe.setblocking(False)
         try:
             probe.connect(path)
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except OSError:
             return True  # The listener's backlog is full, or the socket belongs to another user.

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
@@ -63,10 +63,7 @@ def _is_above_zero(value: object, kind: type | UnionType) -> bool:
     return isinstance(value, kind) and value > 0  # type: ignore[operator]  # ``kind`` is always numeric.
 
 
-Setting = TypeVar("Setting")
-
-
-def setting(name: str, given: Setting | None, default: Setting) -> Setting:
+def setting[Setting](name: str, given: Setting | None, default: Setting) -> Setting:
     """Return ``given``, or ``default`` for None. Raises ``ConfigurationError`` if the type is wrong."""
     if given is None:
         return default

@@ -257,7 +257,7 @@ def prefers_ipv4(endpoint: str) -> bool:
         return True
     try:
         return any(family == AF_INET for family, *_ in getaddrinfo(host, None))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -30,7 +30,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, S
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any, Final, NoReturn, Self, TypeVar, cast
+from typing import IO, Any, Final, NoReturn, Self, cast
 
 from harness.usage import cpu_s, only
 
@@ -46,7 +46,6 @@ ROLE_FLAG = "--role"
 PIPE_POLL_S = 0.01
 
 Values = Mapping[str, Any]
-T = TypeVar("T")
 
 # These are the transports that a benchmark can use. With UNIX, large payloads may go through shared memory.
 UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
@@ -251,7 +250,7 @@ def runner_for(name: str) -> asyncio.Runner:
     return asyncio.Runner()
 
 
-def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
+def run_on_loop[T](name: str, main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on the event loop called ``name``."""
     with runner_for(name) as runner:
         return runner.run(main)

@@ -309,14 +309,14 @@ class PacedPair(ABC):
         await self._warm_up()
         ticks = await self._ticks()
         await asyncio.sleep(IDLE_SAMPLE_S)
-        busy = max(map(CpuTicks.busy_percent_since, await self._ticks(), ticks))
+        busy = max(map(CpuTicks.busy_percent_since, await self._ticks(), ticks, strict=True))
         results: list[Measured] = []
         for rate in rates:
             ticks = await self._ticks()
             measured = await self._run(rate, message_count(rate, duration_s, min_rate))
             if not measured:
                 raise SideFailed(f"no message arrived at {rate:,} per second")
-            stolen = max(map(CpuTicks.stolen_percent_since, await self._ticks(), ticks))
+            stolen = max(map(CpuTicks.stolen_percent_since, await self._ticks(), ticks, strict=True))
             results.append({**measured, "others_cpu_percent": busy, "stolen_cpu_percent": stolen})
         return results
 

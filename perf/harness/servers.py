@@ -36,7 +36,7 @@ def free_port(count: int = 1) -> int:
             for port in range(first + 1, first + count):
                 block.append(socket.socket())
                 block[-1].bind(("127.0.0.1", port))
-        except (OSError, OverflowError):  # A port is in use, or is above 65535.
+        except OSError, OverflowError:  # A port is in use, or is above 65535.
             for each in block:
                 each.close()
             continue

@@ -17,7 +17,7 @@ from contextlib import aclosing
 from itertools import pairwise
 
 import zmesh
-from harness.launcher import START_S, Channel, Group, Job, Process, Role, T
+from harness.launcher import START_S, Channel, Group, Job, Process, Role
 from harness.mesh import Side, config_of, side_with, timed, warm_up_and_report
 from harness.usage import Stopwatch, latency_values, memory_kib, time_awaits
 from zmesh.state.strong.replica import RaftReplica
@@ -52,7 +52,7 @@ def own_replica() -> RaftReplica | None:
     return next((found for found in gc.get_objects() if isinstance(found, RaftReplica)), None)
 
 
-async def until(find: Callable[[], T | None]) -> T:
+async def until[T](find: Callable[[], T | None]) -> T:
     """Poll until ``find()`` returns a true value, and return that."""
     async with asyncio.timeout(START_S):
         while not (found := find()):  # noqa: ASYNC110  # no event to await

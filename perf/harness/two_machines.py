@@ -263,7 +263,7 @@ async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Meas
         # A short warm-up lets the link's congestion window grow before the measurement.
         await case.measure(target, payload, duration_s / 10)
         return await case.measure(target, payload, duration_s)
-    except (zmesh.UnknownAgent, zmesh.PeerLost):
+    except zmesh.UnknownAgent, zmesh.PeerLost:
         raise SideFailed(
             f"{case.case} against {target.node_id} failed: its benchmark server has stopped or is unreachable; "
             "start it again with --serve"

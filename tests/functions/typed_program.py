@@ -26,7 +26,7 @@ def count(context: zmesh.Context, n: int) -> Iterator[int]:
     yield n
 
 
-def halves(n: int) -> Generator[float, None, None]:
+def halves(n: int) -> Generator[float]:
     yield n / 2
 
 

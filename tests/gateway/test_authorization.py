@@ -212,7 +212,7 @@ async def test_every_route_op_tool_and_command_has_its_row(desk):
     }
     assert len(desk.application.routes[-1].routes) == len(desk.application.state.routes), "only plain routes are listed"
     assert (inside, {route.path for route in outside}) == (listed(HTTP), WITHOUT_TOKEN)
-    ops = {kind.__struct_config__.tag for kind in typing.get_args(protocol.FromClient)}
+    ops = {kind.__struct_config__.tag for kind in typing.get_args(protocol.FromClient.__value__)}
     assert ops == listed(WEBSOCKET) | WITHIN_SESSION
     assert {*TOOLS, *TASK_METHODS} == listed(MCP)
     assert {"card", *METHODS} == listed(A2A)

@@ -55,9 +55,9 @@ PACED = {
 @dataclass(frozen=True)
 class Case:
     name: str
-    send: Callable[["SendingEnd"], Awaitable[None]]
-    receive: Callable[["ReceivingEnd"], Awaitable[None]]
-    bare: "Case | None" = None
+    send: Callable[[SendingEnd], Awaitable[None]]
+    receive: Callable[[ReceivingEnd], Awaitable[None]]
+    bare: Case | None = None
     """The equivalent in plain pyzmq, which runs with the same workload."""
     burst: Workload = LARGE_BURST
     """What a slow receiver is sent, as fast as the sender can."""

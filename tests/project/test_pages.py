@@ -186,7 +186,7 @@ def exists(path: str) -> bool:
                 return True
             try:
                 importlib.import_module(f"{found.__name__}.{name}")
-            except (AttributeError, ImportError):
+            except AttributeError, ImportError:
                 return False
         found = getattr(found, name)
     return True

@@ -55,7 +55,7 @@ def parameters(call: object) -> list[str] | None:
     """Each parameter's name, with ``=`` where it has a default and ``*`` where it goes by name alone."""
     try:
         signature = inspect.signature(call)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [_parameter(each) for each in signature.parameters.values() if each.name not in ("self", "cls")]
 

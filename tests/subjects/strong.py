@@ -200,7 +200,7 @@ class Clients:
         try:
             async with asyncio.timeout(timeout_s):
                 await act()
-        except (InternalError, UsageError):
+        except InternalError, UsageError:
             raise
         except (NetworkError, TimeoutError) as error:
             self.book.refused[type(error).__name__] += 1

@@ -136,7 +136,7 @@ class WorkProcess(Leaver):
                 book.step(shift)
                 try:
                     book.wrote(shift, await key.put(b"%d" % shift.token, fence=term.fence))
-                except (LockLost, MinorityPartition):
+                except LockLost, MinorityPartition:
                     continue
                 finally:
                     await asyncio.sleep(STEP_S)
@@ -293,7 +293,7 @@ class AccountsProcess(Leaver):
         for key in cycle(KEYS):
             try:
                 answer = await accounts.request(key, b"", timeout_s=5.0, idempotent=chance.random() < 0.5)
-            except (PeerError, UnknownAgent):
+            except PeerError, UnknownAgent:
                 await asyncio.sleep(STEP_S)
                 continue
             ledger.booked[key] += 1

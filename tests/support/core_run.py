@@ -50,7 +50,7 @@ class SkippingFinder:
     def pytest_runtest_call(self):
         try:
             return (yield)
-        except (Exception, BaseExceptionGroup):
+        except Exception, BaseExceptionGroup:
             # A task group or the simulator turns the exception of ``pytest.skip`` into a failure.
             if self._reason is not None:
                 pytest.skip(self._reason)

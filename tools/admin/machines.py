@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -72,8 +72,8 @@ def init(settings: ClientSettings) -> list[Report]:
 
 # Each command below has a ``_*_steps`` helper that returns two functions: one makes the decision, the other reports it.
 # They pass no ``certificates`` of present members, because only a running node knows those.
-Decide: TypeAlias = "Callable[[Administration], Outcome]"
-ReportOutcome: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
+type Decide = Callable[[Administration], Outcome]
+type ReportOutcome = Callable[[Outcome], Iterable[Report]]
 
 
 def can_reach_mesh(settings: ClientSettings) -> bool:
@@ -151,7 +151,7 @@ def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator
     note_by_machine = {_machine_name(node.node_id): _SYNC_NOTES.get(node.cause, "") for node in unreached}
     notes = ["" if machine.is_revoked else note_by_machine.get(machine.name, "") for machine in listing.machines]
     heads = ["MACHINE", "ROLES", "VERSION", "LAST CONTACT", "CERTIFIED UNTIL", "KEY", "NOTES"]
-    head, *lines = table([heads, *map(_machine_row, listing.machines, notes)])
+    head, *lines = table([heads, *map(_machine_row, listing.machines, notes, strict=True)])
     yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
     for line, machine, note in zip(lines, listing.machines, notes, strict=True):
         yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": note})

@@ -401,7 +401,7 @@ def _decode_result(payload: bytes) -> object:
         value = msgspec.json.decode(payload)
         # The command socket carries MessagePack, which has no room for very large integers, for example.
         msgspec.msgpack.encode(value)
-    except (msgspec.DecodeError, RecursionError, OverflowError):
+    except msgspec.DecodeError, RecursionError, OverflowError:
         return payload.decode(errors="backslashreplace").rstrip("\n")
     return value
 

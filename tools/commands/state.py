@@ -143,7 +143,7 @@ async def watch(context: CommandContext, prefix: str, count: int | None, is_stro
                 return
 
 
-async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any]]:
     """Yield key, kind and value. The kind is empty for a key that has no value any more."""
     async with contextlib.aclosing(_state_of(context).watch(prefix)) as changes:
         async for key, contents in changes:
@@ -153,7 +153,7 @@ async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple
                 yield key, kind, value
 
 
-async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any]]:
     async with contextlib.aclosing(_state_of(context).watch_strong(key)) as values:
         async for value in values:
             kind = "" if value is None else "strong"

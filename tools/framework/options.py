@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.security.keystore import Keystore
 
-T = TypeVar("T")
 
 # A program waits this long for the other nodes of its machine, as ``join_network`` does for a seed.
 LOCAL_NODES_S = 3.0
@@ -154,10 +153,7 @@ class ClientSettings(CommonSettings):
         return config.with_changes(listen=endpoint_of(host, 0))
 
 
-SettingsT = TypeVar("SettingsT", bound=CommonSettings)
-
-
-def load_settings(
+def load_settings[SettingsT: CommonSettings](
     kind: type[SettingsT],
     settings: Sequence[Setting],
     arguments: argparse.Namespace,
@@ -441,7 +437,7 @@ class Argument(msgspec.Struct, frozen=True):
             raise argparse.ArgumentTypeError(str(error)) from None
 
 
-Reports = AsyncGenerator[Report, None]
+Reports = AsyncGenerator[Report]
 
 
 class NodeIsRunning(UsageError):
@@ -523,7 +519,7 @@ class Command(msgspec.Struct, frozen=True):
 # -- common types of arguments -----------------------------------------------------------------------------------------
 
 
-def parse_as(parse: Callable[[str], T], expected: str) -> Callable[[str], T]:
+def parse_as[T](parse: Callable[[str], T], expected: str) -> Callable[[str], T]:
     """Wrap ``parse`` so that a ``ValueError`` becomes a ``UsageError``. ``expected`` describes valid input."""
 
     def parsed(text: str) -> T:
@@ -631,7 +627,7 @@ def listed_commands() -> dict[str, Command]:
     return {command.name: command for command in listed}
 
 
-def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
+def by_topic[T](items: Mapping[str, T]) -> dict[str, list[T]]:
     """Group items by help topic. Each key of ``items`` is the name of a top-level command."""
     arranged = {topic: [items[word] for word in words if word in items] for topic, words in TOPICS.items()}
     return {topic: found for topic, found in arranged.items() if found}

@@ -256,7 +256,7 @@ def _read_argument_file(
     parameters = list(schema["properties"])
     try:
         fields = parse_json(_decode_file(files[file], file))
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return {}
     if not isinstance(fields, dict) or _allows_keys_of(schema["properties"][parameter], fields):
         return {}
@@ -398,7 +398,7 @@ def _parse_exact_json(schema: Schema, text: str) -> Any:
         if isinstance(value, list | dict):
             # Parse it again, so that its numbers keep their digits.
             return parse_json(text)
-    except (msgspec.ValidationError, RecursionError):
+    except msgspec.ValidationError, RecursionError:
         # The text is JSON of another type, or is nested too deeply.
         return _NO_MATCH
     except msgspec.DecodeError as error:

@@ -199,7 +199,7 @@ class AttachedSession:
         self._is_stream_intact = False
         try:
             data = connection.socket.recv(READ_BYTES)
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             self._is_stream_intact = was_intact
             return False
         except OSError:

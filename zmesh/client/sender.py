@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from math import inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from zmesh.base.model import Capability, Choice, MessagePriority, in_utc
 from zmesh.base.process.tracebacks import keep_user_frames
@@ -28,7 +28,6 @@ from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Options, Request
 
-T = TypeVar("T")
 _OPTIONS_IN_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
 
 
@@ -254,7 +253,7 @@ class BlockingReplyStream:
             item = self._requests.next_item(inf if timeout_s is None else time.monotonic() + timeout_s)
         except TimeoutError:
             raise  # This is an ``OSError`` too, but must leave the stream open.
-        except (NetworkError, OSError):
+        except NetworkError, OSError:
             was_open = self._close()
             if was_open:
                 raise
@@ -277,7 +276,7 @@ class BlockingReplyStream:
         self._close()
 
 
-def run_blocking(work: Coroutine[Any, Any, T], *expected: type[BaseException]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T], *expected: type[BaseException]) -> T:
     """Run a coroutine that awaits only a ``BlockingSender``. ``expected`` is passed to ``shorten``."""
     try:
         work.send(None)
@@ -291,7 +290,7 @@ def run_blocking(work: Coroutine[Any, Any, T], *expected: type[BaseException]) -
     raise InternalError(f"{work!r} needs an event loop, so a blocking client cannot run it")
 
 
-def iterate_blocking(items: AsyncGenerator[T]) -> Generator[T]:
+def iterate_blocking[T](items: AsyncGenerator[T]) -> Generator[T]:
     """Like ``run_blocking``, for an async generator."""
     try:
         while True:
@@ -302,7 +301,7 @@ def iterate_blocking(items: AsyncGenerator[T]) -> Generator[T]:
         run_blocking(items.aclose())
 
 
-def _next_blocking(items: AsyncGenerator[T]) -> T:
+def _next_blocking[T](items: AsyncGenerator[T]) -> T:
     """Return the next item of an async generator, without an event loop.
 
     The async generator hooks are disabled meanwhile. Otherwise, an event loop that runs in this thread would register

@@ -202,7 +202,7 @@ class CrashBackoff:
             # This node may shut down gracefully, but the work would end the next node too.
             self._is_at_fault = True
             raise
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await _uncancel(ending)
             raise
         await _uncancel(ending)
@@ -260,7 +260,7 @@ async def _call_work(work: Work, term: Lock) -> None:
 @types.coroutine
 def _time_steps(
     work: Awaitable[None], clock: Callable[[], float], after_step: Callable[[float], None]
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Await something, and report how long each of its steps has blocked the event loop."""
     steps = work.__await__()
     error = None

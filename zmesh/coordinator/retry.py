@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import MinorityPartition, NetworkError
@@ -17,10 +17,9 @@ from zmesh.errors import MinorityPartition, NetworkError
 # Jobs use the quick backoff. Singletons and keyed agents retry at a steady interval.
 QUICK_BACKOFF: Final = Backoff(0.05, 0.5)
 STEADY_BACKOFF: Final = Backoff(0.5, 0.5)
-T = TypeVar("T")
 
 
-async def retry_until_available(
+async def retry_until_available[T](
     request: Callable[..., Awaitable[T]],
     *args: object,
     backoff: Backoff = QUICK_BACKOFF,

@@ -634,7 +634,7 @@ def with_term(work: object) -> Work:
         raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
         parameters = inspect.signature(work).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Some built-in functions have no signature.
         return work
     needed = [param for param in parameters if param.default is param.empty and param.kind is not param.VAR_KEYWORD]

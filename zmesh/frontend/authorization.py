@@ -28,7 +28,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Final, Self, cast
 from weakref import WeakSet
 
 import zmesh.security
@@ -56,7 +56,6 @@ NODE_RULE: Final = "the rights of the gateway's machine"
 TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 KEY_ADVICE: Final = "run 'zmesh token NAME --curve' on the gateway's machine, and use the keys that it prints"
 
-T = TypeVar("T")
 Listener = Callable[[], None]
 
 _current_request: ContextVar[AuthorizedRequest | None] = ContextVar("request", default=None)
@@ -569,7 +568,7 @@ class TokenValidator:
             self._poll_timer.cancel()
 
 
-async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
+async def with_rights_changes[T](rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
     """Yield each item of the generator ``items``, and close the generator at the end.
 
     Between items, yield None whenever the client's rights may have changed.

@@ -8,13 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from zmesh.serialization.json_syntax import describe_json_error
-
-T = TypeVar("T")
 
 # A value is shown down to this depth. Each level takes one of the 1,000 nested calls that Python allows.
 MAX_LEVELS: Final = 500
@@ -73,7 +71,7 @@ def salvage_fields(text: str | bytes) -> dict[str, Any]:
     return {}
 
 
-def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
+def decode_json[T](decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     """Decode JSON. Raises ``msgspec.DecodeError``, with the line and column of a syntax error."""
     try:
         return decode(text)

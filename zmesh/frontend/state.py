@@ -254,7 +254,7 @@ class ClientState:
         """
         try:
             contents = await self._contents(key) if self.may_read(key) else None
-        except (Refused, MinorityPartition):
+        except Refused, MinorityPartition:
             # The node may have lost its own right in the meantime.
             return None
         return contents if self._may_list(key) else None
@@ -425,7 +425,7 @@ class ClientState:
         self._rights.check(READ, key)
         try:
             yield
-        except (ConcurrentWrites, LockLost):
+        except ConcurrentWrites, LockLost:
             # The store raises ``LockLost`` for any fence that no longer holds, even without a lock.
             raise ValueChanged(f"{key!r} has changed since you read it: read it again") from None
 

@@ -24,7 +24,6 @@ from zmesh.messaging.validation import check_served_concurrency
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Class = TypeVar("Class", bound=type)
 Raises = type[Exception] | Iterable[type[Exception]]
-Network = TypeVar("Network")
 OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
 ACTOR_ATTRIBUTE: Final = "__zmesh_actor__"
 LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
@@ -76,7 +75,7 @@ declared_schedules: Final[dict[tuple[str, str, str], FunctionOptions]] = {}
 
 
 @overload
-def function(marked: Marked, /) -> Marked: ...
+def function[Marked: Callable[..., object]](marked: Marked, /) -> Marked: ...
 @overload
 def function(
     *,
@@ -223,7 +222,7 @@ def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
 
 
 @overload
-def actor(cls: Class, /) -> Class: ...
+def actor[Class: type](cls: Class, /) -> Class: ...
 @overload
 def actor(*, name: str | None = None, idle_s: float = 300.0) -> Callable[[Class], Class]: ...
 @exported_from("zmesh")
@@ -324,7 +323,7 @@ def actor_options_of(value: object) -> ActorOptions | None:
 
 
 @exported_from("zmesh")
-def lifespan(
+def lifespan[Network](
     generator: Callable[[Network], AsyncIterator[object] | AbstractAsyncContextManager[object]], /
 ) -> Callable[[Network], AbstractAsyncContextManager[object]]:
     """Declare the startup and shutdown code of a module that ``zmesh-node --agent`` serves.

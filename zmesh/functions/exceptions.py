@@ -58,7 +58,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
         return failure
     try:
         details = msgspec.msgpack.decode(failure.details, type=Details)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         # A worker in another language need not send details.
         details = Details([])
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaita
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -40,12 +40,11 @@ class CallInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Middleware = Callable[[CallInfo], Iterator[object] | AsyncIterator[object]]
-Declared = TypeVar("Declared", bound=Callable[..., Iterator[object] | AsyncIterator[object]])
 Call = Callable[[], Any]
 
 
 @exported_from("zmesh")
-def middleware(generator: Declared, /) -> Declared:
+def middleware[Declared: Callable[..., Iterator[object] | AsyncIterator[object]]](generator: Declared, /) -> Declared:
     """Declare code that ``zmesh-node --agent`` runs around every call, job and step of its functions.
 
         @zmesh.middleware

@@ -71,7 +71,7 @@ def stable_checksum(
     try:
         # ``canonical`` encodes equal values as equal bytes.
         form = canonical((key, _without_volatile(value, place)))
-    except (Mismatch, RecursionError):
+    except Mismatch, RecursionError:
         return WILDCARD
     if ignores_temporary:
         form = TEMPORARY_NAME.sub(b"/tmp", form)

@@ -329,7 +329,7 @@ def remote_for(backend: CallBackend) -> BaseRemote:
     return RemoteStream(backend) if backend.callee.is_stream else Remote(backend)
 
 
-async def retry_in_job(
+async def retry_in_job[R](
     backend: CallBackend, error: Exception, to: int | Capability, elapsed_s: float, call: Callable[[], Awaitable[R]]
 ) -> R:
     """Retry a remote call that has failed with ``error``, until a worker is available.
@@ -366,6 +366,6 @@ async def _rows(columns: tuple[Any, ...]) -> AsyncGenerator[tuple[Any, ...]]:
             row = []
             for source in sources:
                 row.append(await anext(source) if isinstance(source, AsyncIterator) else next(source))
-        except (StopIteration, StopAsyncIteration):
+        except StopIteration, StopAsyncIteration:
             return
         yield tuple(row)

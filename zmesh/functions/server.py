@@ -312,7 +312,7 @@ class FunctionServer:
                             yield write(item, message.payload) + b"\n"
                         else:
                             yield write(item, message.payload)
-                except (asyncio.CancelledError, GeneratorExit):
+                except asyncio.CancelledError, GeneratorExit:
                     if invocation is not None:
                         invocation.stop()
                     raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import annotationlib
 import collections.abc
 import inspect
 import typing
@@ -10,7 +11,6 @@ from contextlib import suppress
 from functools import cached_property, partial
 from typing import Annotated, Any, Final
 
-import annotationlib
 import msgspec
 from msgspec.structs import asdict
 
@@ -399,7 +399,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     inner = list(layers_of(function))[-1]
     try:
         annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Some built-in functions have no signature.
         annotation = _EMPTY
     hint = evaluate_annotation(annotation, inner, name, "the result")

@@ -460,7 +460,7 @@ def _inspect(work: Any, name: str) -> _FunctionInfo:
     parameters: Collection[inspect.Parameter]
     try:
         parameters = declared_signature(work).parameters.values()
-    except (TypeError, ValueError, NameError):
+    except TypeError, ValueError, NameError:
         # Some built-in functions have no signature.
         parameters = ()
     return _FunctionInfo(label, reader, is_sync, Parameters.of(parameters))

@@ -116,7 +116,7 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
             # The store's client remembers this measurement, and ``_store_usage`` reads it from there.
             await network.state.strong_usage()
             return await network.jobs.counts()
-    except (NetworkError, TimeoutError):
+    except NetworkError, TimeoutError:
         return []
 
 
@@ -458,7 +458,7 @@ def _files(keystore: Keystore, node_id: str, replicas: Sequence[str]) -> dict[st
     try:
         states = keystore.state_files()
         journal = keystore.journals().get(node_id)
-    except (KeystoreError, OSError):
+    except KeystoreError, OSError:
         return {}
     found = {} if journal is None else {"messages": [journal]}
     if node_id in states:

@@ -175,7 +175,7 @@ class OpenRequests:
                 else:
                     request.future.set_result(reply)
             # The request has already timed out, failed or been cancelled.
-            except (KeyError, asyncio.InvalidStateError):
+            except KeyError, asyncio.InvalidStateError:
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
             # Measure only the last request's latency, and count it once per reply in the batch. Measuring every request
@@ -440,7 +440,7 @@ class FollowedRequest:
             return
         try:
             self.on_progress(progress)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             # Nothing is awaited here, so a CancelledError comes from the callback, and not from a cancelled task.
             logger.exception("the on_progress callback raised an exception; the request continues")
 

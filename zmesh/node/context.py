@@ -39,7 +39,7 @@ R = TypeVar("R")
 class _Done:
     """An awaitable that completes at once. Unlike a coroutine, it causes no warning if it is never awaited."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Callable, Hashable
-from typing import Final, TypeVar
+from typing import Final
 
 from zmesh.base.bounded import BoundedCache
 from zmesh.base.model import ECHO, STARTING_KEY, is_builtin_echo
@@ -19,7 +19,6 @@ MAX_NAMED_AGENTS: Final = 5
 MAX_CACHED_GROUPS: Final = 4096
 # An agent's id, its node's id, whether the agent is healthy, and its weight.
 Entry = tuple[int, str, bool, int]
-Key = TypeVar("Key", bound=Hashable)
 # A supervisor's agent has this metadata key while the supervisor replaces all its workers. The value is the prefix of
 # the workers' names.
 RELOADING_KEY = "workers.reloading"
@@ -189,7 +188,7 @@ class AgentIndex:
         return f" now: {', '.join(idlers)}{more}"
 
 
-def _remove(lists: dict[Key, list[Entry]], key: Key, entry: Entry) -> None:
+def _remove[Key: Hashable](lists: dict[Key, list[Entry]], key: Key, entry: Entry) -> None:
     lists[key].remove(entry)
     if not lists[key]:
         del lists[key]

@@ -193,13 +193,13 @@ class BackupReader:
     def _decrypt(self, frame: bytes, cipher: _Cipher) -> bytes:
         try:
             return frame if cipher.box is None else cipher.box.decrypt(frame)
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             raise self.damaged("a block cannot be decrypted") from None
 
     def _parsed(self, data: bytes, kind: type[T]) -> T:
         try:
             return msgspec.convert(json.loads(data), kind)
-        except (ValueError, msgspec.MsgspecError, RecursionError):
+        except ValueError, msgspec.MsgspecError, RecursionError:
             raise self.damaged("a block cannot be read") from None
 
     def damaged(self, why: str) -> JournalError:

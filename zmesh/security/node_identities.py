@@ -253,7 +253,7 @@ def read_addresses(path: Path) -> tuple[str, ...]:
         addresses = tuple(data.decode().splitlines())
         for address in addresses:
             parse_peer_address(address)
-    except (UnicodeDecodeError, ConfigurationError):
+    except UnicodeDecodeError, ConfigurationError:
         raise KeystoreError(f"the file {path} is corrupt: it must have one address per line") from None
     return addresses
 
@@ -509,7 +509,7 @@ class NodeStore:
             no_way = str(content.get("no_way", ""))
             version = int(content.get("protocol_version", 0))
             return RunningNode(name, int(content["pid"]), addresses, relays, no_way, version)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise KeystoreError(f"the file {path} is corrupt: remove it") from None
 
     def running(self) -> list[RunningNode]:

@@ -289,7 +289,7 @@ def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
             items = [text[first : first + width].rstrip("\0") for first in range(0, len(text), width)]
         else:
             items = [number for (number,) in struct.iter_unpack(order + _STRUCT_CODES[dtype[1:]], data)]
-    except (LookupError, ValueError, struct.error):
+    except LookupError, ValueError, struct.error:
         return None
     if len(items) != math.prod(shape):
         return None

@@ -161,7 +161,7 @@ def type_of(cls: Any, declared: Record | None = None) -> Type | None:
     """Resolve a class, with the type arguments of its declared base. Returns None if the class is not supported."""
     try:
         return resolve(cls if declared is None else specialized(cls, declared.annotation))
-    except (Mismatch, TypeError):
+    except Mismatch, TypeError:
         return None
 
 

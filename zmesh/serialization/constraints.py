@@ -89,7 +89,7 @@ class Constraint(NamedTuple):
         try:
             if not self.applies_to(type(value)) or rule.test(value, bound):
                 return
-        except (TypeError, ValueError, ArithmeticError, LookupError):
+        except TypeError, ValueError, ArithmeticError, LookupError:
             # A value that cannot be compared is a violation, such as a naive time against an aware bound.
             pass
         if self.name == "tz" and isinstance(self.bound, bool):

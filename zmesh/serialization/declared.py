@@ -140,7 +140,7 @@ class FieldReducer(msgspec.Struct):
         self.dropped[value_class, declared.cls] = set(wire.field_names(value_class) or ()) - declared_names
         # The *tag*, which names a msgspec struct's class, comes first. ``map`` stops after the last declared field.
         start = 0 if declared.tag is None else 1
-        return [*data[:start], *map(self.reduce, declared.parts(), data[start:])]
+        return [*data[:start], *map(self.reduce, declared.parts(), data[start:], strict=False)]
 
     def _reduce_map(self, declared: Record, value_class: type, data: dict[Any, Any]) -> dict[Any, Any]:
         """Drop the keys of ``data`` that ``declared`` does not declare."""

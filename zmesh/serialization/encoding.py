@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
 
 import msgspec
 
@@ -75,7 +75,6 @@ __all__ = [
     "write_in_order",
 ]
 
-T = TypeVar("T")
 
 # A payload above this size is not decoded a second time just to show its wrong value in the error.
 EXPLAINED_BYTES: Final = 1024 * 1024
@@ -109,7 +108,7 @@ def pack(value: object, kind: object = Any) -> bytes:
 
 
 @overload
-def unpack(payload: Payload, kind: type[T]) -> T: ...
+def unpack[T](payload: Payload, kind: type[T]) -> T: ...
 @overload
 def unpack(payload: Payload, kind: object = ...) -> Any: ...
 @exported_from("zmesh")
@@ -548,6 +547,11 @@ class Reader:
         return self._snapshots.read(data) if wire.is_snapshot(data) else self.read(data)
 
     # -- created on first use ------------------------------------------------------------------------------------------
+
+    @cached_property
+    def reads_array(self) -> bool:
+        """Whether the type is a numpy array, also behind an alias such as ``NDArray``."""
+        return isinstance(self.type.core, graph.Array)
 
     @cached_property
     def writer(self) -> Writer:

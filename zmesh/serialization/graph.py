@@ -141,7 +141,7 @@ class Type:
         try:
             msgspec.msgpack.Decoder(self.annotation)
             msgspec.json.Decoder(self.annotation)
-        except (TypeError, NameError, ValueError, LookupError, RuntimeError):
+        except TypeError, NameError, ValueError, LookupError, RuntimeError:
             return False
         return True
 
@@ -542,7 +542,7 @@ class Delegated(Wrapper):
             adapter = pydantic.TypeAdapter(self.annotation)
             # pydantic reports an undefined name only when the schema is first used.
             adapter.core_schema.get("type")
-        except (pydantic.PydanticUserError, NameError, TypeError, RecursionError):
+        except pydantic.PydanticUserError, NameError, TypeError, RecursionError:
             return None
         return adapter
 

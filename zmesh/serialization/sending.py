@@ -208,7 +208,7 @@ def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: 
         try:
             decoded = wire.Decoded(wire.write(data), is_json=False)
             chosen, arrived = Loader(decoded).choose(union, decoded.value)
-        except (Mismatch, msgspec.DecodeError, TypeError):
+        except Mismatch, msgspec.DecodeError, TypeError:
             # It is left to the receiver to convert or refuse the value.
             return converted
         # A value that does not quite fit its member has to be converted anyway. It need only keep its outer class.
@@ -238,7 +238,7 @@ def _has_same_classes(sent: Any, arrived: Any) -> bool:
     if isinstance(sent, set | frozenset):
         return bool(sent == arrived)
     if isinstance(sent, list | tuple):
-        return len(sent) == len(arrived) and all(map(_has_same_classes, sent, arrived))
+        return len(sent) == len(arrived) and all(map(_has_same_classes, sent, arrived, strict=True))
     return True
 
 
@@ -455,7 +455,7 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
         return as_data(value, changed_fields)
     if isinstance(kind, Dictionary):
         # The parts of a dict are its keys and its values, in turn.
-        keys = map(_as_key, value, parts[::2])
+        keys = map(_as_key, value, parts[::2], strict=True)
         return dict(zip(keys, parts[1::2], strict=True))
     return parts
 

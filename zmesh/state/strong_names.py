@@ -146,7 +146,7 @@ class StrongNames:
     async def _revision(self, key: str) -> int | None:
         try:
             item = await self._strong.item(key, TIMEOUT_S)
-        except (MinorityPartition, Refused):
+        except MinorityPartition, Refused:
             return None
         return 0 if item is None else item.mod_revision
 

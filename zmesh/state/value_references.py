@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -22,7 +22,6 @@ from zmesh.base.decoders import LateDecoder
 from zmesh.state.protocol.kv_codec import encode_piece
 from zmesh.state.protocol.kv_store import KIB, KeyValue, Piece, ReadResult, SessionAnswer, StoreSnapshot, TxnDone
 
-T = TypeVar("T")
 # Large values are identified by their numbers.
 Values = dict[int, bytes]
 # A batch has encoded pieces of a snapshot, and the values that must be stored with them.
@@ -209,7 +208,7 @@ def _map_values(piece: Piece, change: Callable[[int, bytes], object]) -> Piece:
     return replace(piece, answers=tuple(map(of_answer, piece.answers)), items=tuple(map(of_item, piece.items)))
 
 
-def batched(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Split items into lists of about ``BATCH_BYTES``."""
     batch = []
     size = 0

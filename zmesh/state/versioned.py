@@ -282,7 +282,7 @@ class Versioned:
             raise UsageError(f"the merge function of {latest.state_id!r} must return bytes, not {type(data).__name__}")
         try:
             return self.put(shard, replace(latest, data=data, vector_clock={}), Basis(seen=joined_clocks(found)))
-        except (JournalError, LockLost):
+        except JournalError, LockLost:
             # A full disk or a lost lock stops writes, but no read. The next read merges again.
             latest.vector_clock.update(joined_clocks(found))
             return replace(latest, data=data)

@@ -127,7 +127,7 @@ class VirtualLoop(_Loop):
             context, callback, args = handle.call
             try:
                 context.run(callback, *args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except Exception as error:  # noqa: BLE001 - as in asyncio: whatever a callback raises goes to the handler
                 self.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})

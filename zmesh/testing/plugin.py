@@ -213,7 +213,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
         return (yield)
 
 
-async def _run_teardown(generator: AsyncGenerator[Any, None]) -> None:
+async def _run_teardown(generator: AsyncGenerator[Any]) -> None:
     async for _ in generator:
         pytest.fail("a fixture must yield exactly once")
 

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from zmesh.base.config import PLAIN_SETTINGS, NetworkConfig
 from zmesh.base.model import message_sources
@@ -31,7 +31,6 @@ from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation,
 # This makes pytest show the frames of users' tests and programs, and hide those of this module.
 __tracebackhide__ = True
 
-T = TypeVar("T")
 Main = Callable[["Place"], Coroutine[Any, Any, None]]
 
 
@@ -205,7 +204,7 @@ def program(main: Main) -> Callable[[Host], CoroutineProcess]:
 
 
 @exported_from("zmesh.testing")
-def direct(world: World, scenario: Coroutine[Any, Any, T]) -> T:
+def direct[T](world: World, scenario: Coroutine[Any, Any, T]) -> T:
     """Run a test's coroutine in simulated time, and return its result, much as ``asyncio.run`` does.
 
     The world advances whenever the coroutine waits. Raises ``SafetyViolation`` if nothing is left that could wake it.

@@ -689,7 +689,7 @@ def revision_of(source: str | Path | None) -> str:
         root = _git(file.parent, "rev-parse", "--show-toplevel")
         commit = _git(file.parent, "rev-parse", "--short=12", "HEAD")
         is_changed = bool(_git(Path(root), "status", "--porcelain", "--untracked-files=no"))
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return version
     name = "zmesh" if PACKAGE_DIRECTORY in file.parents else Path(root).name
     mark = "+" if is_changed else ""

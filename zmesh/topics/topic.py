@@ -277,7 +277,7 @@ class Topic(Generic[T]):
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
 
 
-def prepare_event(
+def prepare_event[T](
     topic: Topic[T], value: T, key: str, *, retain: bool, durable: bool, sealed: bool
 ) -> tuple[bytes, Callable[[], Awaitable[object]]]:
     """Check and serialize an event. Return its payload, and the function that publishes it later."""

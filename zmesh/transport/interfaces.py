@@ -9,7 +9,7 @@ broadcasts.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec import Struct
 
@@ -212,7 +212,6 @@ class Transports(Protocol):
 # any node. Neither thread waits for the other. This is safe under CPython's lock, because storing a str or bytes key
 # and ``popitem`` are each one step of the interpreter. The dictionary is never iterated or replaced.
 
-Key = TypeVar("Key", str, bytes)
 # Pairs of an agent's id and its load.
 Loads = tuple[tuple[int, int], ...]
 
@@ -247,7 +246,7 @@ class SharedPlaneState:
         return _drained(self.keys)
 
 
-def _drained(heard: dict[Key, None]) -> list[Key]:
+def _drained[Key: (str, bytes)](heard: dict[Key, None]) -> list[Key]:
     # Take only as many as there are now: the event loop may add keys faster than this removes them.
     taken: list[Key] = []
     for _ in range(len(heard)):

@@ -800,7 +800,7 @@ class TlsConnection:
                     self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
                 )
                 await _authenticate_as_dialler(stream, proof)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # No report is needed. The transport falls back to ZeroMQ, which reports any fault of the node.
             self._mark_broken()
             return
@@ -818,7 +818,7 @@ class TlsConnection:
             while stream.read(len(CAUGHT_UP)) == CAUGHT_UP:
                 self._on_caught_up()
             raise ConnectionAbortedError("unknown control message, or end of stream")
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             pass
         except OSError:
             self._mark_broken()

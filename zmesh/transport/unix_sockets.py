@@ -750,7 +750,7 @@ class UnixConnection:
             memory = SharedMemoryReader(descriptors.pop()) if descriptors else None
         except BlockingIOError:
             return
-        except (ProtocolViolation, OSError):
+        except ProtocolViolation, OSError:
             self._writer.give_up()
             return
         if not packet:

@@ -73,7 +73,7 @@ class World:
     async def publish(self, agent: Any, payload: bytes) -> None:
         try:
             await (await agent.publish("jobs", payload)).handled()
-        except (PeerLost, MessageFailed):
+        except PeerLost, MessageFailed:
             self.given_up.append(payload)
         else:
             self.handled.append(payload)

@@ -34,7 +34,7 @@ class Sender:
         for number in count():
             try:
                 self.receipts[number] = await self._agent.send(9, number_payload(number, self._size))
-            except (zmesh.PeerLost, zmesh.UnknownAgent):
+            except zmesh.PeerLost, zmesh.UnknownAgent:
                 self.refused.append(number)
                 await self._agent_is_back()
             if number % 50 == 0:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from typing import TypeAliasType
 
 import msgpack
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 import zmesh
 from tests.support.meshes import simulated

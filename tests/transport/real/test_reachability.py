@@ -46,7 +46,7 @@ def test_laptops_on_a_guest_wifi_talk_through_a_server(internet: Internet, mesh:
     machines = [internet.machine() for _ in range(2)]
     internet.separate(*machines)
     server = mesh.start("server", internet.machine())
-    one, other = map(mesh.start, ("one", "other"), machines)
+    one, other = map(mesh.start, ("one", "other"), machines, strict=False)
     both_ways("talk", one, other)
     one.sees(other, relay="server")
     other.sees(one, relay="server")
@@ -99,7 +99,7 @@ def test_machines_with_only_ipv4_and_only_ipv6_talk_through_one_with_both(
     machines = namespaces(3)
     machines[1].run_ip("-6", "addr", "flush", "dev", machines[1].LINK)
     machines[2].run_ip("-4", "addr", "flush", "dev", machines[2].LINK)
-    _, four, six = map(mesh.start, ("both", "four", "six"), machines)
+    _, four, six = map(mesh.start, ("both", "four", "six"), machines, strict=False)
     both_ways("talk", four, six)
     four.sees(six, relay="both")
     six.sees(four, relay="both")
@@ -111,7 +111,7 @@ def test_members_without_a_path_say_so_until_there_is_a_relay(internet: Internet
     machines = [internet.machine() for _ in range(2)]
     internet.separate(*machines)
     mesh.start("server", internet.machine(), relay=False)
-    one, lamp = map(mesh.start, ("one", "lamp"), machines)
+    one, lamp = map(mesh.start, ("one", "lamp"), machines, strict=False)
     soon(lambda: without_path(one) == {"lamp"} and without_path(lamp) == {"one"}, lambda: one("problems"))
     members = run(one, "members")
     assert ["lamp", "unreachable"] in [line.split()[:2] for line in members.stdout.splitlines()]

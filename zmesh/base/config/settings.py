@@ -102,7 +102,7 @@ class Setting(Struct, frozen=True):
                 raise ConfigurationError(f"{source} must be {self.kind.value}{form}, not {describe_type(value)}")
         try:
             return _SCALAR_PARSERS[self.kind](value)
-        except (KeyError, OverflowError, TypeError, ValueError):
+        except KeyError, OverflowError, TypeError, ValueError:
             raise ConfigurationError(f"{source} is {value!r:.100}, but must be {self.kind.value}") from None
 
     def _parsed(self, text: str, source: str) -> str:

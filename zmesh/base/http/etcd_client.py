@@ -477,7 +477,7 @@ class EtcdClient:
 
     # -- streams -------------------------------------------------------------------------------------------------------
 
-    async def stream(self, endpoint: str, path: str, request: msgspec.Struct) -> AsyncGenerator[bytes, None]:
+    async def stream(self, endpoint: str, path: str, request: msgspec.Struct) -> AsyncGenerator[bytes]:
         """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
         partial_line = b""
         response = None
@@ -503,7 +503,7 @@ class EtcdClient:
                 self._streams.pop(response.content, None)
         raise MemberUnavailable(f"{endpoint} closed a stream")
 
-    async def changes(self, endpoint: str, create: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
+    async def changes(self, endpoint: str, create: WatchCreateRequest) -> AsyncGenerator[WatchResponse]:
         """Watch a range of keys. Raises ``RevisionGone`` if the first wanted revision is no longer stored.
 
         Also raises ``Refused`` if the token has expired: try once more after ``forget_token``.
@@ -703,7 +703,7 @@ def end_of(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode an answer. Raises ``PeerError`` if it is not from etcd."""
     try:
         return msgspec.json.decode(data, type=kind, strict=False)

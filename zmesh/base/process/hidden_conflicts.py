@@ -57,7 +57,7 @@ def _accepts(address: str, port: int) -> bool:
     try:
         with socket.create_connection((address, port), PROBE_TIMEOUT_S) as probe:
             return bool(probe.getsockname() != probe.getpeername())  # TCP can connect a socket to itself
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager
 from itertools import starmap
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -29,9 +29,6 @@ QUERY_COOLDOWN_S: Final = 0.1
 MAX_SILENT: Final = MAX_QUERIED
 SAMPLED_WHILE_SILENT: Final = 64
 NOT_ASKED: Final = f"not asked, because {MAX_SILENT} nodes in a row did not answer"
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def is_cancelled() -> bool:
@@ -82,7 +79,7 @@ class QueryLimiter:
             asyncio.get_running_loop().call_later(QUERY_COOLDOWN_S, self._slots.release)
 
 
-async def query_each(
+async def query_each[T, R](
     query: Callable[[T], Awaitable[R]], nodes: Collection[T], timeout_s: float, skip: Callable[[T], R]
 ) -> list[R]:
     """Query all these nodes with a bounded number of connections, and return the results in the same order.

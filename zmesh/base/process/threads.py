@@ -25,7 +25,7 @@ T = TypeVar("T")
 POOL_THREADS: Final = 32
 
 
-async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Like ``asyncio.to_thread``, but start a new thread if the pool is closed.
 
     If no thread can be started either, the work runs on the event loop, and blocks it.
@@ -91,7 +91,7 @@ class BlockingResource(Generic[T]):
             await in_thread(close_if_open)
 
 
-def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
+def start_thread[T](work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
     """Start work on a daemon thread. If no thread can be started, do the work in this thread before returning."""
     result: Future[T] = Future()
     try:
@@ -101,7 +101,7 @@ def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
     return result
 
 
-def _fulfil(result: Future[T], work: Callable[[], T]) -> None:
+def _fulfil[T](result: Future[T], work: Callable[[], T]) -> None:
     """Run ``work`` unless the future was cancelled, and store its result or exception in the future."""
     if result.set_running_or_notify_cancel():
         try:

@@ -75,7 +75,7 @@ def find_key(path: Path) -> StorageKey | None:
     for directory in (path.parent, *path.absolute().parents[:MARK_SEARCH_LEVELS]):
         try:
             mark_json = (directory / MARK).read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             raise JournalError(f"cannot read {directory / MARK}: {error.strerror}") from None
@@ -88,7 +88,7 @@ def _checked_key(directory: Path, mark_json: bytes) -> StorageKey:
         mark = json.loads(mark_json)
         version = int(mark["version"])
         key_id = str(mark["key_id"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise JournalError(f"{directory / MARK} is corrupt: restore it from a backup") from None
     if version > VERSION:
         raise JournalError(f"the files in {directory} were encrypted by a newer version of zmesh: upgrade zmesh")

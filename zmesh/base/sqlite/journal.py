@@ -797,7 +797,7 @@ class JournalCopy:
                 self._journal.submit(_do_nothing)
 
 
-def wait_for(ask: Callable[[Done[T]], object]) -> T:
+def wait_for[T](ask: Callable[[Done[T]], object]) -> T:
     """Call ``ask(done)``, and block until ``done`` is called. Returns its value, or raises its error."""
     future: Future[T] = Future()
 

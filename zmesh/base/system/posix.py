@@ -44,7 +44,7 @@ def c_function(name: str) -> Any:
         import ctypes  # It is slow to import, and some builds of Python lack it.
 
         return getattr(ctypes.CDLL(None, use_errno=True), name)
-    except (ImportError, OSError, AttributeError, TypeError):
+    except ImportError, OSError, AttributeError, TypeError:
         return None
 
 
@@ -783,7 +783,7 @@ def run_queue_waits() -> tuple[float, int]:
         finally:
             os.close(descriptor)
         return int(waited_ns) / 1e9, int(waits)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0.0, 0
 
 

@@ -381,7 +381,7 @@ class KeyedAgents:
             request = LENGTH_PREFIXES[0] + msgspec.msgpack.encode(probe)
             answer = await self._own_agent.request(target, request, timeout_s=ANSWER_S)
             return msgspec.msgpack.decode(answer.payload[1:], type=Cycle)
-        except (NetworkError, msgspec.DecodeError):
+        except NetworkError, msgspec.DecodeError:
             # Report no cycle for now. A later probe can still find it.
             return []
 

@@ -247,7 +247,7 @@ class Wait:
         return cycle
 
 
-async def unless_deadlocked(
+async def unless_deadlocked[T](
     turn: Turn,
     key: str,
     request: Callable[[], Awaitable[T]],

@@ -8,7 +8,7 @@ probe is an ordinary request to the method being called, so it needs no routing 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -22,7 +22,6 @@ from zmesh.serialization.encoding import is_json
 
 # A probe's payload has this prefix. It extends ``DESCRIBE``, which marks a request that does not run the method.
 PROBE: Final = DESCRIBE + b"!"
-T = TypeVar("T")
 
 
 class _Arguments(msgspec.Struct, gc=False):
@@ -38,11 +37,11 @@ def key_of(payload: bytes) -> str | None:
     decode = _from_json if is_json(payload) else _from_msgpack
     try:
         return decode(payload).key
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
 
 
-async def wait_for_actor(
+async def wait_for_actor[T](
     runtime: NodeRuntime, agent: Agent, method: str, payload: bytes, wait: Callable[[], Awaitable[T]]
 ) -> T:
     """Await ``wait()``, which returns a method's reply or next item. Raises ``RequestTimeout`` to break a deadlock."""
@@ -51,7 +50,7 @@ async def wait_for_actor(
         try:
             reply = await agent.request(Capability(method), PROBE + msgspec.msgpack.encode(probe))
             return msgspec.msgpack.decode(reply.payload, type=Cycle)
-        except (NetworkError, msgspec.DecodeError):
+        except NetworkError, msgspec.DecodeError:
             return []  # No cycle was found.
 
     # A *turn* is the one call that an actor is running. Outside a turn, the caller blocks no actor, and so cannot be

@@ -187,7 +187,7 @@ def zone_of(name: object) -> tzinfo:
         # The zone "localtime" is refused, because it differs between machines.
         if text != "localtime":
             return ZoneInfo(text)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         pass
     known = {zone.lower(): zone for zone in available_timezones() - {"localtime"}}
     if not known:

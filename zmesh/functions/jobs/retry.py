@@ -34,7 +34,6 @@ FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)
 # A write may fail for this long without an incident, as it does during an election.
 STALLED_S: Final = 5.0
 T = TypeVar("T")
-R = TypeVar("R")
 
 OnFullDisk = Callable[[MinorityPartition], Awaitable[None]]
 
@@ -109,11 +108,11 @@ class StalledWrites:
         self._incidents.begin(IncidentKind.JOBS_STALLED, source=function, reason=reason)
 
 
-def slices(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def slices[T](items: Sequence[T], size: int) -> list[Sequence[T]]:
     return [items[first : first + size] for first in range(0, len(items), size)]
 
 
-async def for_each(action: Callable[[T], Awaitable[R]], items: Sequence[T], concurrency: int) -> list[R]:
+async def for_each[T, R](action: Callable[[T], Awaitable[R]], items: Sequence[T], concurrency: int) -> list[R]:
     """Run ``action`` on the items, in batches of ``concurrency``. After an error, finish the batch and raise."""
     results = []
     for batch in slices(items, concurrency):
@@ -172,7 +171,7 @@ async def watch_forever(
                     await asyncio.gather(first_batch, return_exceptions=True)
                 async for changes in batches:
                     apply(changes)
-        except (Refused, PeerLost, NotJoined):
+        except Refused, PeerLost, NotJoined:
             raise
         except NetworkError as error:
             logger.debug("could not read the job records under %s, retrying: %s", prefix, error)

@@ -215,7 +215,7 @@ async def receive(request: Request) -> Response:
         if not isinstance(outcome, dict):
             return await event_stream(request, outcome, partial(_in_responses, rpc))
         response = rpc.response(result=outcome)
-    except (Refused, Overloaded):
+    except Refused, Overloaded:
         raise
     except NetworkError as error:
         response = rpc.response(error=_error_of(problem_of(error)))

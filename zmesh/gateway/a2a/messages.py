@@ -398,7 +398,7 @@ def _standard_base64(raw: str) -> str:
     standard = raw.replace("-", "+").replace("_", "/") + "=" * (-len(raw) % 4)
     try:
         base64.b64decode(standard, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise A2AError(A2AErrorCode.INVALID_PARAMS, "the `raw` field of a part must be base64") from None
     return standard
 

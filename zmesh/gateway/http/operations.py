@@ -25,7 +25,6 @@ from zmesh.gateway.services.functions import Problem
 
 Handler = Callable[[Request, Any], Awaitable[Response]]
 HandlerT = TypeVar("HandlerT", bound=Handler)
-ParamsT = TypeVar("ParamsT", bound="QueryParams")
 
 # A JSON schema refers to a named type by this path.
 _REF_TEMPLATE: Final = "#/components/schemas/{name}"
@@ -35,7 +34,7 @@ class QueryParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of an operation. The ``Meta`` of each field describes it."""
 
 
-def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
+def parse_params[ParamsT: "QueryParams"](request: Request, kind: type[ParamsT]) -> ParamsT:
     """Parse the query parameters of a request. Raises ``UsageError``."""
     given = dict(request.query_params)
     try:

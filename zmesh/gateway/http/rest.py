@@ -105,7 +105,7 @@ def payload_response(request: Request, payload: bytes, headers: dict[str, str] |
             media_type = JSON_TYPE
     except UnicodeDecodeError:
         media_type = "application/octet-stream"
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         pass
     return Response(payload, headers=headers, media_type=media_type)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from starlette.datastructures import Headers
@@ -23,9 +23,8 @@ from zmesh import NetworkError
 from zmesh.gateway.http.context import authorized_request_of, caller_of, gateway_of
 from zmesh.gateway.services.functions import problem_of
 
-T = TypeVar("T")
 # An event is a name and data that can be encoded as JSON. An event with an empty name is a comment.
-Events = AsyncGenerator[tuple[str, object], None]
+Events = AsyncGenerator[tuple[str, object]]
 
 # After this long without an event, a comment is sent. That keeps proxies connected, and detects a lost caller.
 KEEPALIVE_S: Final = 10.0
@@ -37,7 +36,7 @@ LINES = "application/jsonl"
 TEMPORARY_STATUSES: Final = (502, 503, 504)
 
 
-async def while_connected(request: Request, work: Awaitable[T]) -> T:
+async def while_connected[T](request: Request, work: Awaitable[T]) -> T:
     """Await work only while the caller is connected. An unread body is dropped. Raises ``ClientDisconnect``."""
     # Unsupervised: its end, for whatever reason, stops the work.
     disconnect = asyncio.ensure_future(_wait_for_disconnect(request))

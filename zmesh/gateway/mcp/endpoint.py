@@ -133,7 +133,7 @@ class PendingResponses:
         emit = self._outgoing.put_nowait
         emit(await respond(self._assistant, message, emit, self._version, self._functions))
 
-    async def events(self) -> AsyncGenerator[bytes, None]:
+    async def events(self) -> AsyncGenerator[bytes]:
         """Yield the notifications and the responses. A request that was cancelled has no response."""
         unanswered = [message["id"] for message in self._requests]
         while self._running_count:
@@ -301,7 +301,7 @@ def _decode_header(value: str) -> str:
         return value
     try:
         return base64.b64decode(value[len("=?base64?") : -len("?=")], validate=True).decode()
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ""
 
 

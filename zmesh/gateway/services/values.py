@@ -44,7 +44,7 @@ def encoding_of(payload: bytes, declared: Format | None = None) -> Encoding:
         return Encoding[declared.upper()]
     try:
         _check_json(payload)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return Encoding.BYTES
     return Encoding.JSON
 

@@ -109,7 +109,7 @@ class ResumeBuffer:
                 lines = self._take_batch()
                 if lines:
                     await sender.send(self.codec.message(lines))
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             # The connection broke or was closed. The task that reads from it handles that.
             pass
         finally:

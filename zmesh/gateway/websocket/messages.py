@@ -9,7 +9,7 @@ A ``Codec`` encodes ops as JSON or MessagePack. An encoded op is a *line*, and o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final, Protocol, TypeAlias, cast
+from typing import Annotated, Any, Final, Protocol, cast
 
 import msgpack
 import msgspec
@@ -36,7 +36,7 @@ MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 # A subscription with ``newest`` gets one message at a time, so that message may be larger. A raw 720p image fits.
 MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES
 # A line is one encoded op.
-Line: TypeAlias = str | bytes
+type Line = str | bytes
 JSON_PROTOCOL: Final = "zmesh-v1"
 MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
 
@@ -548,7 +548,7 @@ def node_row(node: NodeInfo) -> NodeRow:
 
 # -- encodings ---------------------------------------------------------------------------------------------------------
 
-FromClient: TypeAlias = (
+type FromClient = (
     HelloOp
     | TokenOp
     | AckOp

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -32,8 +32,8 @@ MAX_OPEN: Final = 256
 _WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
 
 # A reply of None means that the operation has already sent its answer.
-Reply: TypeAlias = Struct | None
-Perform: TypeAlias = Callable[[Any], Awaitable[Reply]]
+type Reply = Struct | None
+type Perform = Callable[[Any], Awaitable[Reply]]
 
 
 class OpenOps:

@@ -310,7 +310,7 @@ def _id_of(line: Line) -> int | None:
             found = msgspec.convert(fields, _Numbered)
         else:  # The line is too long for ``salvage_fields``.
             found = msgspec.json.decode(line, type=_Numbered)
-    except (msgspec.DecodeError, RecursionError, UnicodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeError:
         return None
     handler_ops = {op.op_name(kind.__name__) for kind in op.HANDLER_OPS}
     return None if found.op in handler_ops else found.id

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Raw
@@ -40,8 +40,6 @@ MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an 
 REQUEST_ID_BYTES: Final = 8  # In the first frame of an envelope, the name of a lane follows these bytes.
 FORMATS: Final = {encoding: encoding.name.lower() for encoding in Encoding}
 USAGE: Final = "send the frames 'MDPC01' (6 bytes), the service name, the arguments, and optionally the options"
-
-T = TypeVar("T")
 
 
 class SendPart(Protocol):
@@ -129,13 +127,13 @@ def error_body(error: NetworkError) -> tuple[bytes, bytes, bytes]:
     return ERROR, problem.error.encode(), problem.text.encode(errors="replace")
 
 
-def decode_map(frame: bytes, kind: type[T], what: str) -> T:
+def decode_map[T](frame: bytes, kind: type[T], what: str) -> T:
     """Decode a JSON object or a MessagePack map, which differ in their first byte. Raises ``InvalidArguments``."""
     try:
         if is_json(frame):
             try:
                 return msgspec.json.decode(frame, type=kind)
-            except (msgspec.DecodeError, UnicodeError, RecursionError):
+            except msgspec.DecodeError, UnicodeError, RecursionError:
                 # The slower decoder replaces lone surrogates, or explains the error.
                 return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)

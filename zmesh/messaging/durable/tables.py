@@ -116,12 +116,12 @@ class OutboxTable(SpanTable):
 
     def append(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages, all or none. In each sequence numbers must ascend, also between calls."""
-        rows = list(map(pack_row, self._record_numbers(spans), spans))
+        rows = list(map(pack_row, self._record_numbers(spans), spans, strict=True))
         self._producers.store(self._table.insert, rows, done)
 
     def move(self, old_rows: Sequence[int], spans: Sequence[StoredSpan], done: Done[None]) -> None:
         """Like ``append``, and delete rows in the same transaction. This also works on a full disk."""
-        rows = list(map(pack_row, self._record_numbers(spans), spans))
+        rows = list(map(pack_row, self._record_numbers(spans), spans, strict=True))
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
             self._table.delete(connection, old_rows)
@@ -327,7 +327,7 @@ class InboxTable(SpanTable):
         """
         check(all(len(span.journal_id) == JOURNAL_ID_BYTES for span in spans), "a journal id does not have 16 bytes")
         keys = [_INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority) for span in spans]
-        rows = list(map(pack_row, self._table.id_allocator.ids_of(keys), spans))
+        rows = list(map(pack_row, self._table.id_allocator.ids_of(keys), spans, strict=True))
         for key, span in zip(keys, spans, strict=True):
             self._producers.record(key, span, span.follows)
         self._producers.store(self._table.insert_next, rows, done)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec import Struct, field
 
@@ -24,8 +24,6 @@ from zmesh.messaging.runtime import NodeRuntime
 POLL_S: Final = 0.02
 # A handler under ordinary backpressure checks at this interval whether it has become part of a cycle.
 CHECK_INTERVAL_S: Final = 0.25
-
-T = TypeVar("T")
 
 
 class CycleSender(Protocol):
@@ -135,7 +133,7 @@ def cycle_error(mailbox: CycleSender, destination: str, problem: str) -> Mailbox
     )
 
 
-async def wait_unless(waiting: Awaitable[T], condition: Callable[[], bool]) -> T | None:
+async def wait_unless[T](waiting: Awaitable[T], condition: Callable[[], bool]) -> T | None:
     """Return the result of ``waiting``, or cancel it and return None once the condition is true."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle

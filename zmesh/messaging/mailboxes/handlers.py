@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import aclosing
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -48,7 +48,6 @@ from zmesh.messaging.validation import check_encoding
 logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
 Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
-Declared = TypeVar("Declared", bound=Callable[..., object])
 # ``resumable`` sets this attribute on a handler.
 RESUMABLE_ATTRIBUTE: Final = "_zmesh_is_resumable"
 # A FAILURE record has this error type if the handler cannot start a stream at an offset.
@@ -88,7 +87,7 @@ OWNER: Final[contextvars.ContextVar[HandlerOwner | None]] = contextvars.ContextV
 
 
 @exported_from("zmesh")
-def resumable(handler: Declared) -> Declared:
+def resumable[Declared: Callable[..., object]](handler: Declared) -> Declared:
     """Declare that a generator yields the same items each time it runs, so that its stream can be resumed.
 
     If the producer's node is lost, a caller with ``resume=True`` gets the remaining items from a new run. A message
@@ -279,7 +278,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         if self.coroutine is not None:
             self.coroutine.close()
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         raise TypeError("an internal placeholder task of zmesh cannot be awaited")
 
 

@@ -262,6 +262,7 @@ def _messages(
         encodings,
         origins,
         numbers,
+        strict=False,
     )
 
 

@@ -18,7 +18,7 @@ import enum
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -68,12 +68,11 @@ _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
 # These are trace context headers, such as "traceparent".
 TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]
 
-T = TypeVar("T")
 
 encode = msgspec.msgpack.Encoder().encode
 
 
-def extended(original: msgspec.Struct, subclass: Callable[..., T], **fields: object) -> T:
+def extended[T](original: msgspec.Struct, subclass: Callable[..., T], **fields: object) -> T:
     """Return a copy of a frame or record group as an instance of ``subclass``, which adds these optional fields."""
     return subclass(*astuple(original), **fields)
 
@@ -390,7 +389,7 @@ def invalid_frame(flaw: str) -> ProtocolViolation:
     return ProtocolViolation("malformed_frame", f"invalid frame: {flaw}")
 
 
-def _decode_part(decoder: LateDecoder[T], data: bytes | memoryview, description: str) -> T:
+def _decode_part[T](decoder: LateDecoder[T], data: bytes | memoryview, description: str) -> T:
     """Decode something that a frame has carried as bytes. Raises ``ProtocolViolation``."""
     try:
         return decoder.decode(data)
@@ -697,7 +696,7 @@ def failure_details(payload: bytes) -> bytes:
     """Return the ``details`` field of a FAILURE payload, or empty bytes if there is none."""
     try:
         return _details_decoder.decode(payload).details
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return b""
 
 

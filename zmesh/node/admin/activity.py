@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import nlargest
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -50,8 +50,6 @@ OMISSION_NOTE_BYTES: Final = 100
 WITHHELD: Final = (
     "the policy does not give this node the 'administer' permission: run 'zmesh doctor' on that machine for details"
 )
-
-T = TypeVar("T")
 
 
 class MeshActivity:
@@ -235,7 +233,7 @@ def _room_in(report: ActivityReport) -> int:
     return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - OMISSION_NOTE_BYTES
 
 
-def _fitting(items: Iterable[T], room: int) -> list[T]:
+def _fitting[T](items: Iterable[T], room: int) -> list[T]:
     """The first items, as many as a report has room for."""
     reported: list[T] = []
     for item in items:

@@ -127,7 +127,7 @@ class _PairingConnection:
             ) from None
         except TimeoutError:
             raise InvitationError(f"the other machine did not respond for {timeout_s:g} s") from None
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             raise InvitationError("the other machine closed the connection") from None
 
     async def wait_closed(self) -> None:
@@ -344,7 +344,7 @@ async def speaks_curve(host: str, port: int, timeout_s: float) -> bool:
                 return b"CURVE" in await reader.readexactly(len(ZMTP_GREETING))
             finally:
                 writer.close()
-    except (OSError, TimeoutError, asyncio.IncompleteReadError):
+    except OSError, TimeoutError, asyncio.IncompleteReadError:
         return False
 
 
@@ -422,7 +422,7 @@ class Pairing:
         # If both are alone, the node with the higher incarnation joins. The mesh id breaks a tie.
         return not node.is_alone or (node.incarnation, node.mesh_id) < (self._incarnation, self._hello.mesh_id)
 
-    async def meshes(self) -> AsyncGenerator[NearbyMesh, None]:
+    async def meshes(self) -> AsyncGenerator[NearbyMesh]:
         """Yield the meshes that this node could join now, then each that appears or opens its pairing port."""
         # The seeds are the addresses that the user has given. A node's pairing port follows its regular ports.
         # Unsupervised: the probes end with this watch.
@@ -481,7 +481,7 @@ class Pairing:
         self._asked.add(mesh.mesh_id)
         return await ask_to_join(mesh.hosts, mesh.door, self._hello.node_id, show, mesh.mesh_id)
 
-    async def requests(self) -> AsyncGenerator[JoinRequest, None]:
+    async def requests(self) -> AsyncGenerator[JoinRequest]:
         """Yield each machine that asks to join. The pairing port is open while this is being iterated."""
         listener = PairingListener(self._hello, self._invite, self._requests.emit)
         await self._update_pairing_port(await listener.open(*self._listen_on))

@@ -263,7 +263,7 @@ class MeshPolicy:
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(REPORT_TIMEOUT_S)):
                 return await self._rpc.call(node_id, question, PolicyReport)
-        except (TimeoutError, NetworkError):
+        except TimeoutError, NetworkError:
             return None
 
     # -- the history ---------------------------------------------------------------------------------------------------

@@ -86,7 +86,7 @@ class TopicList:
             try:
                 async with asyncio.timeout(timeout_s):
                     await self._rpc.call(name, partial(AskTopics, pattern=pattern), TopicsReport, add_part)
-            except (TimeoutError, NetworkError):
+            except TimeoutError, NetworkError:
                 return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         if len(entries) > MAX_ENTRIES:
             return Unreached(

@@ -211,7 +211,7 @@ class WitnessClient:
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(timeout_s)):
                 return await self._rpc.call(node_id, question, CheckpointReport)
-        except (TimeoutError, NetworkError):
+        except TimeoutError, NetworkError:
             return None
 
 

@@ -113,7 +113,7 @@ class KeystoreMachine:
     def _incarnation_of(self, name: str) -> int:
         try:
             return int(self._nodes.read(name, INCARNATION))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             return 0
 
     def _read_if_of_run(self, name: str, incarnation: int, file: str, decode: Callable[[bytes], F]) -> F | None:
@@ -121,7 +121,7 @@ class KeystoreMachine:
             return None
         try:
             stored = decode(self._nodes.read(name, file))
-        except (DecodeError, UnicodeDecodeError, OSError):
+        except DecodeError, UnicodeDecodeError, OSError:
             return None
         return stored if stored.incarnation == incarnation else None
 

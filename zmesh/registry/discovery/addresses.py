@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import lru_cache, partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
@@ -60,8 +60,6 @@ _LABEL_BYTES = 63
 _LIKE_AN_INTERFACE = re.compile(r"(eth|en|eno|ens|wlan|tun|utun|wg|tailscale)\d|(en|wl)p\d+s\d+")
 _LIKE_A_KEYWORD = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
 _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
-
-T = TypeVar("T")
 
 
 # -- this machine's addresses ------------------------------------------------------------------------------------------
@@ -131,7 +129,7 @@ def resolve_interface(host: str) -> str:
     return found[0] if found else host
 
 
-async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...], None]:
+async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...]]:
     """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
 
     Where the system announces no changes, this polls.
@@ -452,7 +450,7 @@ class AnnouncementTracker:
         self._of_other_meshes.clear()
 
 
-def _store_if_new(known: dict[str, T], name: str, report: T) -> bool:
+def _store_if_new[T](known: dict[str, T], name: str, report: T) -> bool:
     """Store ``report`` unless it is unchanged or ``known`` is full. Returns whether it was stored."""
     if known.get(name) == report or (name not in known and len(known) >= MAX_KNOWN):
         return False

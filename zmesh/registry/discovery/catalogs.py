@@ -68,7 +68,7 @@ class ServiceCatalog(Protocol):
     async def withdraw(self, timeout_s: float) -> None:
         """Remove the entry."""
 
-    def listings(self) -> AsyncGenerator[Listing, None]:
+    def listings(self) -> AsyncGenerator[Listing]:
         """Yield all entries, at once and after each change."""
 
     async def close(self) -> None:
@@ -305,7 +305,7 @@ class EtcdCatalog:
         if self._lease:
             await self._client.revoke_lease(self._lease, timeout_s)
 
-    async def listings(self) -> AsyncGenerator[Listing, None]:
+    async def listings(self) -> AsyncGenerator[Listing]:
         """Yield all entries, at once and after each change.
 
         Reads everything again after a broken connection, since the server may have lost its data. Its revisions may
@@ -333,9 +333,7 @@ class EtcdCatalog:
                 pass
             await asyncio.sleep(WATCH_RETRY_S)
 
-    async def _changes(
-        self, endpoint: str, listing: dict[str, Announcement], since: int
-    ) -> AsyncGenerator[Listing, None]:
+    async def _changes(self, endpoint: str, listing: dict[str, Announcement], since: int) -> AsyncGenerator[Listing]:
         create = WatchCreateRequest(PREFIX, end_of(PREFIX), since)
         async with aclosing(self._client.changes(endpoint, create)) as changes:
             async for response in changes:

@@ -104,7 +104,7 @@ class ConsulCatalog:
             except _NotRegistered:
                 return
 
-    async def listings(self) -> AsyncGenerator[Listing, None]:
+    async def listings(self) -> AsyncGenerator[Listing]:
         """Yield the registered nodes, at once and after each change.
 
         This uses Consul's *blocking queries*: a query that passes the ``index`` of the previous answer waits until the

@@ -247,7 +247,7 @@ async def _ask_one(
     await asyncio.sleep(delay_s)
     try:
         return await resolver.resolve(name, kind, lifetime=timeout_s, search=True)
-    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+    except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
         raise NoSuchName("no such name in DNS: check its spelling, and that nodes are running") from None
     except dns.exception.Timeout:
         raise PeerError("the DNS servers are not responding") from None

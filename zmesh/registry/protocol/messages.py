@@ -16,7 +16,7 @@ Messages are sent in the form defined here: as MessagePack arrays of their tag a
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -52,10 +52,8 @@ MAX_PAUSE: Final = 3
 # With this value of ``Hello.size``, the sender asks to have its statement put into the view.
 WANTS_TO_JOIN: Final = 0
 
-_S = TypeVar("_S", Alive, Left, Accusation)
 
-
-def signed(statement: _S, signer: Signer) -> _S:
+def signed[S: (Alive, Left, Accusation)](statement: S, signer: Signer) -> S:
     """Return the statement with this node's signature."""
     return replace(statement, signature=signer.sign(statement.payload()))
 

@@ -128,7 +128,7 @@ class RecordStore:
         """
         try:
             record = known_record(self._stored[node_id].encoded)
-        except (KeyError, ProtocolViolation):
+        except KeyError, ProtocolViolation:
             return 0.0
         return record.busy_limit_s if record.serves_functions or node_id in self.wants else 0.0
 

@@ -223,7 +223,7 @@ class _Check:
     def _read_header(self, path: Path, line: bytes) -> None:
         try:
             header = decode_header(line)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             raise _ProblemFound(
                 self._next_number, path, "the first line of the file was modified or is corrupt"
             ) from None
@@ -254,7 +254,7 @@ class _Check:
             stored = decode_line(line)
             hashed = chain_hash(end.hash, stored.entry)
             entry = decode_entry(stored.entry)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             raise _ProblemFound(number, path, f"entry {number} cannot be read: it was modified or is corrupt") from None
         if hashed != stored.hash:
             if entry.number > number:

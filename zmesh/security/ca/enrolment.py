@@ -185,7 +185,7 @@ def parse_join_string(text: str) -> Invitation:
     try:
         body = _decode_join_body(text.removeprefix(JOIN_STRING_PREFIX))
         return _invitation(body)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         # Hide the cause, because its message or local variables could reveal the secret.
         raise InvitationError("the join string is corrupt or incomplete: copy the whole line again") from None
 
@@ -254,7 +254,7 @@ def _unseal(answer: EnrolAnswer, keys: NodeKeys) -> _AnswerBody:
     try:
         opened = SealedBox(PrivateKey(z85_decode(keys.curve_secret))).decrypt(answer.sealed)
         return msgspec.msgpack.decode(opened, type=_AnswerBody)
-    except (CryptoError, msgspec.DecodeError, UnicodeDecodeError):
+    except CryptoError, msgspec.DecodeError, UnicodeDecodeError:
         raise InvitationError(f"cannot read the CA's reply to the join request: {_GET_INVITATION}") from None
 
 

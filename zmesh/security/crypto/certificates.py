@@ -409,7 +409,7 @@ class StatementSigner:
             return False
         try:
             check_signature(signing_public, statement.payload(), statement.signature)
-        except (BadSignatureError, ValueError):  # ValueError: a signature of another length
+        except BadSignatureError, ValueError:  # ValueError: a signature of another length
             return False
         return True
 

@@ -76,7 +76,7 @@ class PairingGuest(HoldsSecrets):
         """Decrypt the join string. Raises ``InvitationError`` if it is damaged."""
         try:
             return SecretBox(self._key).decrypt(sealed).decode()
-        except (CryptoError, UnicodeDecodeError):
+        except CryptoError, UnicodeDecodeError:
             raise InvitationError("the other machine's reply is corrupt: try again") from None
 
 
@@ -109,7 +109,7 @@ def _finish(exchange: Any, message: bytes) -> bytes:
             raise ValueError(f"{len(message)} bytes")
         key: bytes = exchange.finish(message)
     # The message is not a point of the curve, or is this side's own message.
-    except (SPAKEError, NotOnCurve, ValueError, AssertionError):
+    except SPAKEError, NotOnCurve, ValueError, AssertionError:
         raise InvitationError("the other machine sent a message that is not part of the pairing protocol") from None
     return key
 

@@ -74,7 +74,7 @@ def sealed_purpose(data: bytes) -> str:
         return ""
     try:
         return _decode(data[len(MAGIC) + SIGNATURE_BYTES :]).purpose
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return "unknown"
 
 
@@ -82,7 +82,7 @@ def sealed_readers(data: bytes) -> list[str]:
     """The nodes for which data claims to be sealed. Malformed data has none."""
     try:
         return [name for name, _ in _decode(data[len(MAGIC) + SIGNATURE_BYTES :]).readers]
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return []
 
 
@@ -186,7 +186,7 @@ class Sealer:
         try:
             key = SealedBox(PrivateKey(z85_decode(identity.curve_secret))).decrypt(wrapped)
             return Unsealed(SecretBox(key).decrypt(envelope.ciphertext), envelope.sender, envelope.at_ms)
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             raise Refused(
                 f"the data was sealed (encrypted) by {envelope.sender} for a different key of {identity.node_id}"
             ) from None
@@ -231,7 +231,7 @@ class Sealer:
             if not is_sealed(sealed):
                 raise ValueError
             envelope = _decode(body)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             raise Refused("the data is not sealed (end-to-end encrypted), or was modified") from None
         identity = self._identity()
         try:

@@ -115,7 +115,7 @@ class SessionKeyCache:
             nonce_end = len(header) + NONCE_BYTES
             try:
                 opened.append(cipher.decrypt(payload[len(header) : nonce_end], payload[nonce_end:], digest))
-            except (InvalidTag, ValueError):  # ValueError: the nonce is truncated
+            except InvalidTag, ValueError:  # ValueError: the nonce is truncated
                 raise Refused(f"the data was modified after {sender} sealed (encrypted) it") from None
         return opened
 

@@ -46,7 +46,7 @@ def split_text(text: bytes) -> tuple[bytes, bytes]:
     try:
         packed = base64.b64decode(encoded.strip(), validate=True)
         pieces = _decode_pieces(zlib.decompressobj().decompress(packed, MAX_PIECES_BYTES))
-    except (ValueError, zlib.error, msgspec.DecodeError):
+    except ValueError, zlib.error, msgspec.DecodeError:
         return text, b""
     lines = in_force.splitlines(keepends=True)
     observed = bytearray()

@@ -106,7 +106,7 @@ def amendment_in(ruling: Ruling) -> Amendment | None:
         return None
     try:
         amendment = _decode(ruling.certificate)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return amendment if amendment.subject == ruling.subject else None
 
@@ -117,7 +117,7 @@ def release_in(ruling: Ruling) -> NameRelease | None:
         return None
     try:
         release = _decode_release(ruling.certificate)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return release if release.subject == ruling.subject else None
 

@@ -166,7 +166,7 @@ def _unordered(code: int, forms: Iterable[Any]) -> msgspec.msgpack.Ext:
 def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
     try:
         return default is not None and _encode(form) == _encode(_form(default()))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The default cannot be serialized.
         return False
 

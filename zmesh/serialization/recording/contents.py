@@ -193,7 +193,8 @@ def is_same(first: Contents, second: Contents) -> bool:
         return False
     if isinstance(first, dict) and isinstance(second, dict):
         return list(first) == list(second) and is_same(list(first.values()), list(second.values()))
-    return all(map(operator.is_, first, second)) or list(map(token_of, first)) == list(map(token_of, second))
+    are_identical = all(map(operator.is_, first, second, strict=False))
+    return are_identical or list(map(token_of, first)) == list(map(token_of, second))
 
 
 class ContentsCheckpoint:

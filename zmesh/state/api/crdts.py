@@ -241,7 +241,7 @@ class SharedMap(Shared[dict[str, T]]):
 def _name_of(field: str) -> bytes:
     try:
         name = field.encode()
-    except (AttributeError, UnicodeEncodeError):
+    except AttributeError, UnicodeEncodeError:
         raise UsageError(f"a map's field names must be strings, not {field!r:.80}") from None
     if len(name) > VALUE_BYTES:
         raise MessageTooLarge(f"a field name of {len(name)} bytes exceeds the limit of {VALUE_BYTES} bytes")

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
@@ -27,9 +27,9 @@ from zmesh.state.protocol.crdt import Count, ItemKind, Key, KeyDelta, Shard
 
 # A need names the data that must be kept up to date: ``(key, None)`` for a whole key, or ``(key, name)`` for only the
 # element, field or register that a write is going to replace.
-Need: TypeAlias = tuple[Key, bytes | None]
+type Need = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
-Interests: TypeAlias = frozenset[int] | None
+type Interests = frozenset[int] | None
 
 # An observer of all changes is indexed under this interest. -1 cannot collide with a hash, which is never negative.
 _ANY_CHANGE: Final = -1

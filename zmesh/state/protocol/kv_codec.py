@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -44,8 +44,6 @@ from zmesh.state.protocol.kv_store import (
 )
 from zmesh.state.protocol.raft.messages import Append, Configuration, EntryKind, NodeName, RaftMessage
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable
-
-T = TypeVar("T")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 encode_raft: Final[Callable[[RaftMessage], bytes]] = _encode
@@ -440,7 +438,7 @@ def decode_piece(data: bytes) -> Piece:
     return _decoded(_piece_decoder.decode, data)
 
 
-def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
+def _decoded[T](decode: Callable[[bytes], T], data: bytes) -> T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -456,5 +454,5 @@ def decode_lease_ages(data: bytes) -> list[tuple[int, int]]:
     """Undo ``encode_lease_ages``. An invalid value counts as no pairs, which only makes leases last longer."""
     try:
         return msgspec.msgpack.decode(data, type=list[tuple[int, int]])
-    except (msgspec.DecodeError, TypeError):  # For a large value, the store passes a disk reference instead of bytes.
+    except msgspec.DecodeError, TypeError:  # For a large value, the store passes a disk reference instead of bytes.
         return []

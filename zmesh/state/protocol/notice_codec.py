@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
@@ -22,9 +22,8 @@ REFERRAL: Final = 1  # The notice's node knows further notices for the shard, an
 # Hashing would add a tenth to the CPU time of a read, so this many hashes are cached.
 CACHED_HASHES: Final = 1024
 
-T = TypeVar("T")
-_Shard: TypeAlias = Annotated[int, Meta(ge=0, le=255)]
-_Number: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+type _Shard = Annotated[int, Meta(ge=0, le=255)]
+type _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
 @lru_cache(maxsize=CACHED_HASHES)
@@ -76,7 +75,7 @@ class ReferralAnswered(Struct, array_like=True, frozen=True, tag=2, gc=False):
     counter: WriteCounter
 
 
-NoticeMessage: TypeAlias = AnnounceWrites | FollowReferral | ReferralAnswered
+type NoticeMessage = AnnounceWrites | FollowReferral | ReferralAnswered
 
 
 class AskForWrite(Struct, array_like=True, frozen=True, tag=0, gc=False):
@@ -121,7 +120,7 @@ def decode_stored_notices(data: bytes) -> StoredNotices:
     return _decode(_stored_decoder, data)
 
 
-def _decode(decoder: msgpack.Decoder[T], data: bytes) -> T:
+def _decode[T](decoder: msgpack.Decoder[T], data: bytes) -> T:
     try:
         return decoder.decode(data)
     except (MsgspecError, ValueError, RecursionError) as error:

@@ -412,7 +412,7 @@ class EtcdStore(StrongStore):
 
     # -- watches -------------------------------------------------------------------------------------------------------
 
-    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue]]:
         next_revision = since
         first, end = self._keys.span(watched)
         has_renewed_token = False
@@ -579,7 +579,7 @@ def recovered_result(
     operations: Sequence[Operation], found: Sequence[int | ReadResult], succeeded: bool, revision: int
 ) -> TxnDone:
     """Convert the answers to ``recovery_reads`` into the result that the transaction had."""
-    return TxnDone(succeeded, revision, tuple(map(_as_answered, operations, found)))
+    return TxnDone(succeeded, revision, tuple(map(_as_answered, operations, found, strict=False)))
 
 
 def _as_answered(operation: Operation, found: int | ReadResult) -> int | ReadResult:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from zmesh.testing.histories.operations import UNKNOWN, Operation
 from zmesh.testing.histories.order_search import OrderSearch
@@ -194,10 +194,7 @@ def _is_among(operation: Operation, others: list[Operation]) -> bool:
     return any(operation is other for other in others)
 
 
-T = TypeVar("T")
-
-
-def minimized(items: list[T], still_fails: Callable[[list[T]], bool]) -> list[T]:
+def minimized[T](items: list[T], still_fails: Callable[[list[T]], bool]) -> list[T]:
     """Reduce ``items`` to a list for which ``still_fails`` is still true, and from which no single item can be removed.
 
     ``still_fails(items)`` must be true. Large pieces are removed first (delta debugging: Zeller, Hildebrandt, 2002).
@@ -213,7 +210,7 @@ def minimized(items: list[T], still_fails: Callable[[list[T]], bool]) -> list[T]
         items = fewer
 
 
-def _without_pieces(items: list[T], size: int, still_fails: Callable[[list[T]], bool]) -> list[T]:
+def _without_pieces[T](items: list[T], size: int, still_fails: Callable[[list[T]], bool]) -> list[T]:
     start = 0
     while start < len(items):
         fewer = items[:start] + items[start + size :]

@@ -2,8 +2,7 @@
 
 import json
 import time
-
-from typing_extensions import override
+from typing import override
 
 from examples.research_team.scripted_model import ScriptedModel
 

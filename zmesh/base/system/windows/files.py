@@ -20,18 +20,16 @@ from contextlib import ExitStack, contextmanager, suppress
 from ctypes import byref
 from ctypes.wintypes import DWORD, HANDLE
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from zmesh.base.system.common import DiskSpace
 from zmesh.base.system.windows.api import check, handle_of, kernel32
 from zmesh.base.system.windows.security import owner_only_attributes
 
-_T = TypeVar("_T")
-
 _RETRY_PAUSES_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 
 
-def _retry_while_busy(operation: Callable[[], _T]) -> _T:
+def _retry_while_busy[T](operation: Callable[[], T]) -> T:
     """Retry for about two seconds while access is denied.
 
     Windows refuses to replace a file that a reader or a virus scanner has open, and to open one that is being replaced.
@@ -139,7 +137,7 @@ def try_lock(name: str) -> ExitStack | None:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TEMPORARY)
             held.callback(os.close, descriptor)
             lock_file(descriptor)
-        except (BlockingIOError, PermissionError):  # The second error means that the file is being deleted.
+        except BlockingIOError, PermissionError:  # The second error means that the file is being deleted.
             return None
         return held.pop_all()
 

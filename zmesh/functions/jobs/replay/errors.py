@@ -278,7 +278,7 @@ class _Rebuilder:
             attributes = {key: part for key, part in recorded.attributes.items() if not key.startswith(CLASS_ATTRIBUTE)}
         try:
             error = self._instantiate(error_class, recorded, attributes)
-        except (TypeError, ValueError, LookupError):
+        except TypeError, ValueError, LookupError:
             if not is_cause:
                 raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
             error = placeholder_class(recorded.classes[0], (Exception,))(recorded.text)
@@ -370,7 +370,7 @@ class _Rebuilder:
             # If pydantic's built-in error types do not reproduce the message, the error was a custom one.
             try:
                 is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
-            except (KeyError, TypeError, ValueError):
+            except KeyError, TypeError, ValueError:
                 is_known = False
             lines.append(line if is_known else line | {"type": core.PydanticCustomError(code, text, line.get("ctx"))})
         error: Exception = core.ValidationError.from_exception_data(title, lines)

@@ -12,12 +12,12 @@ import subprocess
 from collections.abc import Iterable
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from zmesh.base.interpreter.internals import object_waited_for
 from zmesh.base.system import is_in_this_session, process_age_s, process_parents
 
-Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
+type Subprocess = subprocess.Popen[Any] | asyncio.subprocess.Process
 # The age of a process and the age of an attempt come from different clocks, so comparing them needs a tolerance.
 _AGE_TOLERANCE_S: Final = 0.25
 

@@ -104,7 +104,7 @@ class WorkerSupervisor:
             self._workers[agent_id] = context.server.job_worker = worker
             try:
                 await worker.run()
-            except (PeerLost, NotJoined):
+            except PeerLost, NotJoined:
                 # The node has left the mesh.
                 return
             except NetworkError as error:

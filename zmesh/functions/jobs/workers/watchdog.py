@@ -170,7 +170,7 @@ class QueueWatchdog:
                 self._update_incidents()
             try:
                 await self._publish(self._stall_reason(activity))
-            except (MinorityPartition, LeaseGone):
+            except MinorityPartition, LeaseGone:
                 # These faults have incidents of their own. Try again at the next check.
                 self._wakeup.set()
 

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
@@ -17,13 +17,11 @@ from zmesh.functions.jobs.replay.scope import SCOPE
 from zmesh.functions.signatures import context_parameter, declared_signature
 from zmesh.functions.steps import Step
 
-R = TypeVar("R")
-
 
 @overload
-def as_step(function: Callable[..., Awaitable[R]], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
+def as_step[R](function: Callable[..., Awaitable[R]], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
 @overload
-def as_step(function: Callable[..., R], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
+def as_step[R](function: Callable[..., R], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
 @exported_from("zmesh")
 def as_step(function: Any, /) -> Any:
     """Make each call of a function a step of the calling job, for example when an agent framework calls a tool.

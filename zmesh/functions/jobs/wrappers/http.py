@@ -15,7 +15,7 @@ import zlib
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from functools import cache
-from typing import Any, Final, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from msgspec import msgpack
 
@@ -35,12 +35,11 @@ STREAMED_TYPE: Final = re.compile(r"text/event-stream|application/(x-ndjson|vnd\
 # event is withheld until the step is recorded. The server gets a moment to end the body, to keep the connection.
 LAST_EVENT: Final = re.compile(rb"\ndata: ?\[DONE]")
 END_OF_BODY_S: Final = 0.1
-T = TypeVar("T")
 Headers = list[tuple[bytes, bytes]]
 
 
 @exported_from("zmesh")
-def step_transport(transport: T, /) -> T:
+def step_transport[T](transport: T, /) -> T:
     """Make each request of an async httpx client a step of the calling job, for example each call of a model.
 
         client = openai.AsyncOpenAI(http_client=zmesh.step_transport(httpx2.AsyncClient()))

@@ -73,7 +73,7 @@ def _proof_of(span: StoredSpan) -> _Proof:
     headers = span.trace or {}
     try:
         return _Proof(*_decoder.decode(headers[PROOF_HEADER].encode("latin-1")))
-    except (KeyError, DecodeError, UnicodeError):
+    except KeyError, DecodeError, UnicodeError:
         return _Proof()
 
 

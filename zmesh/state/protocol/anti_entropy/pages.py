@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from zmesh.state.protocol.anti_entropy_messages import (
     Cursor,
@@ -148,8 +148,6 @@ def removals_missed_by_sender(shard: Shard, page: ShardPage) -> Delta:
 
 # -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
 
-T = TypeVar("T")
-
 
 def dot_bytes(dot: Dot) -> int:
     """The maximum size of a dot."""
@@ -195,7 +193,7 @@ def _digest_bytes(digest: ShardDigest) -> int:
     return size
 
 
-def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:
+def _batches[T](parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:
     piece: list[T] = []
     size = 0
     for part in parts:

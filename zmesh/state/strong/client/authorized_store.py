@@ -57,7 +57,7 @@ class AuthorizedStore(StrongStore):
         self._access_check.check(Txn(compares=(), then=reads))
         return await self._store.read(reads, timeout_s)
 
-    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue]]:
         request = Txn(compares=(), then=(watched,))
         self._access_check.check(request)
         async with aclosing(self._store.watch(watched, since)) as batches:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -79,8 +79,6 @@ from zmesh.state.strong.voters import (
     VoterRecords,
     refusal_of,
 )
-
-T = TypeVar("T")
 
 # The store keeps a node's session for this long after its last renewal.
 SESSION_S: Final = 30.0
@@ -280,7 +278,7 @@ class StrongClient(StrongStore):
                     request = self._requests.submit(SubmitCommands, encode_command(numbered), deadline)
                     try:
                         data = await request.future
-                    except (NetworkError, asyncio.CancelledError):
+                    except NetworkError, asyncio.CancelledError:
                         self._abandon(command, request)
                         raise
                     if data.startswith(DEFERRED):
@@ -455,10 +453,10 @@ class StrongClient(StrongStore):
 
     # -- watches -------------------------------------------------------------------------------------------------------
 
-    def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue]]:
         return self._watches.watch(watched, since)
 
-    def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue]]:
         """Watch a prefix with the lowest latency, by preferring the leader to other members."""
         return self._watches.watch(Range(prefix), since, prefers_leader=True)
 
@@ -487,7 +485,7 @@ class StrongClient(StrongStore):
             return wait_s
         return 0.0
 
-    def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue]]:
         """Like ``watch``, but once it has begun, it pauses while the policy forbids it."""
         return self._watches.watch(watched, since, may_pause=True)
 
@@ -744,7 +742,7 @@ def _best_successor(status: StrongStatus) -> str:
     return max(others, key=lambda member: (member.match_index, -member.silent_s)).node_id
 
 
-async def _poll(fetch: Callable[[], Awaitable[T]], *, timeout_s: float, until: Callable[[T], bool] = bool) -> T:
+async def _poll[T](fetch: Callable[[], Awaitable[T]], *, timeout_s: float, until: Callable[[T], bool] = bool) -> T:
     """Repeat ``fetch`` until its result is accepted or the time is up. Returns the last result in either case."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s

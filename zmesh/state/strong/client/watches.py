@@ -136,7 +136,7 @@ class WatchClient:
 
     async def watch(
         self, watched: Read, since: int, *, may_pause: bool = False, prefers_leader: bool = False
-    ) -> AsyncGenerator[list[KeyValue], None]:
+    ) -> AsyncGenerator[list[KeyValue]]:
         """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow.
 
         With ``may_pause``, an open watch that a new policy forbids waits until it is allowed again, instead of raising
