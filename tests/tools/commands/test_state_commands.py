@@ -208,6 +208,8 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
 
 
 def test_what_a_stopped_node_has_stored_is_encrypted(tmp_path: Path) -> None:
+    pytest.importorskip("sqlcipher3")
+
     def stored() -> bytes:
         return b"".join(file.read_bytes() for file in tmp_path.glob("default/nodes/desk/state.sqlite*"))
 
