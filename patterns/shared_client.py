@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Self
 
-from zmesh.base.process.threads import new_runner
+from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
@@ -208,6 +208,7 @@ class SharedClient(StaticGeneric[Value]):
 
 def _run(driver: AsyncDriver[list[bytes]], end: asyncio.Event, opened: Future[asyncio.AbstractEventLoop]) -> None:
     async def serve() -> None:
+        use_daemon_threads(asyncio.get_running_loop())
         await driver.open()
         try:
             opened.set_result(asyncio.get_running_loop())

@@ -128,6 +128,7 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
                     call = calls.popleft()
                     call()
                     del call  # Free the call's arguments before the slot is released.
+                    _wake_if_greenlet(loop)
             slots.release()
             # A call may have been queued just before the release, when ``submit`` found no free slot.
             if not calls:
@@ -145,6 +146,13 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
             return result
 
     loop.set_default_executor(DaemonPool())
+
+
+def _wake_if_greenlet(loop: asyncio.AbstractEventLoop) -> None:
+    """Under gevent, asyncio mistakes a pool's thread for the loop's, and stores a result without waking the loop."""
+    with contextlib.suppress(RuntimeError):  # A real thread has no running loop.
+        if asyncio.get_running_loop() is loop:
+            loop.call_soon_threadsafe(lambda: None)
 
 
 async def look_up(host: str, port: int | None, **options: int) -> Sequence[tuple[Any, ...]]:
