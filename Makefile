@@ -25,7 +25,7 @@ help:
 	@echo 'make test-core the tests of the core, with the imports of functions and the gateway refused'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
-	@echo 'make test-newer     make test, on Python 3.15; needs micromamba'
+	@echo 'make test-newer     make test, on Python 3.15'
 	@echo 'make test-macos     make test, under an emulation of macOS'
 	@echo 'make test-windows   install Wine, and test the Windows build of Python beside a Linux node; needs root'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
@@ -73,7 +73,7 @@ test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
 	$(BIN)/python -m pytest -q tests/bindings
 
 .PHONY: test-newer
-test-newer: $(NEWER)/.installed
+test-newer: newer-python
 	@$(NEWER)/bin/python -m tests.runner.run quick $(TESTS)
 
 .PHONY: test-macos

@@ -93,13 +93,12 @@ servers: $(VENV)/.installed-dev
 
 # .python-version is not the newest Python, because sqlcipher3 and onnxruntime have no builds for that.
 NEWER := build/newer-python
-$(NEWER)/.installed: pyproject.toml
-	@echo '== installing Python 3.15 into $(NEWER), with micromamba'
-	@if command -v micromamba >/dev/null && micromamba create -y -q -p $(NEWER) -c conda-forge python=3.15 pip >/dev/null && \
-	  $(NEWER)/bin/python $(PIP) --root-user-action=ignore $(DEV_PACKAGES); then \
-	  touch $@; \
+.PHONY: newer-python
+newer-python:
+	@if python3.15 -V &>/dev/null; then \
+	  $(MAKE) --no-print-directory -s VENV=$(NEWER) PYTHON=python3.15 $(NEWER)/.installed-dev; \
 	else \
-	  echo "note: the tests on a newer Python are skipped: micromamba has not installed one" >&2; \
+	  echo "note: the tests on a newer Python need python3.15 on the PATH" >&2; \
 	fi
 
 # The lowest versions that pyproject.toml allows, for tests/project/test_lowest_versions.py.
@@ -155,5 +154,5 @@ zeromq-programs: $(ZEROMQ_PROGRAMS)/.installed
 .PHONY: test-requirements
 test-requirements: $(VENV)/.installed-mutants
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
-	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
+	$(MAKE) --no-print-directory -s newer-python & newer=$$!; \
 	$(MAKE) --no-print-directory -s servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer

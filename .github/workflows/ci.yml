@@ -20,10 +20,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [check, quick, computes, real, system]
+        part: [check, quick, newer, computes, real, system]
     # The tests install Debian's packages, and create network namespaces and mounts as root.
     container:
-      image: python:3.14-bookworm
+      image: python:${{ matrix.part == 'newer' && '3.15' || '3.14' }}-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

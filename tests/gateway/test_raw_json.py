@@ -24,7 +24,7 @@ def test_only_an_object_has_fields():
     assert pick_fields(validated(b'["a"]'), ["a"]) == {}
 
 
-@pytest.mark.parametrize("text", [b'{"a": "\xff"}', b'{"a": ', b"[" * 100_000 + b"]" * 100_000], ids=len)
+@pytest.mark.parametrize("text", [b'{"a": "\xff"}', b'{"a": ', b"[" * 2_000_000 + b"]" * 2_000_000], ids=len)
 def test_invalid_json_is_refused(text):
     with pytest.raises(msgspec.DecodeError):
         validated(text)

@@ -15,14 +15,14 @@ pytestmark = pytest.mark.computes
 ROOT = Path(__file__).parents[2]
 # Each target notes that it has run, and fails if FAILING names it.
 MAKEFILE = """
-check site test test-requirements:
+check site test test-newer test-requirements:
 \techo $@ >> ran && [ $@ != "$$FAILING" ]
 test-standard:
 \tfor part in $(PARTS); do echo $$part >> ran; done; for part in $(PARTS); do [ $$part != "$$FAILING" ] || exit 1; done
 .venv/%:
 \ttrue
 """
-STEPS = ["check", "site", "test", *selection.PARTS]
+STEPS = ["check", "site", "test", "test-newer", *selection.PARTS]
 
 
 def run_ci(directory, *arguments, failing=""):

@@ -81,7 +81,6 @@ def test_one_module_decides_by_the_names_and_local_variables_of_frames() -> None
         "zmesh/base/interpreter/stacks.py": 1,  # It is part of the same package.
         "zmesh/base/lazy.py": 1,  # It looks for "<module>", and must not load asyncio.
         "zmesh/base/process/loop.py": 2,  # It names the called method in an error message.
-        "zmesh/base/process/tracebacks.py": 1,  # It frees local variables, and reads none.
         "zmesh/functions/jobs/replay/classes.py": 1,  # It compares the names of the user's own functions.
         "tools/hang_watchdog.py": 1,  # It reads a label, which is a name that zmesh has given to a frame.
     }

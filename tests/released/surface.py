@@ -205,7 +205,7 @@ def operations() -> dict[str, list[str]]:
     """By operation of the WebSocket: its fields."""
     from zmesh.gateway.websocket import messages as protocol
 
-    from_clients = protocol.FromClient.__args__
+    from_clients = protocol.FromClient.__value__.__args__
     every = [each for name, each in vars(protocol).items() if re.fullmatch(r"[A-Z]\w+Op", name)]
     from_gateway = [each for each in every if not each.__struct_config__.forbid_unknown_fields]
     return {

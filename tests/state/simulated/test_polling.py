@@ -16,7 +16,9 @@ async def calls_per_second(seconds: float) -> Counter[str]:
     """Count the calls of each function in all nodes."""
     with cProfile.Profile(builtins=False) as profile:
         await asyncio.sleep(seconds)
-    return Counter({each.code.co_qualname: each.callcount / seconds for each in profile.getstats()})
+    # The profiler lists its own ``disable``, by name.
+    functions = [each for each in profile.getstats() if not isinstance(each.code, str)]
+    return Counter({each.code.co_qualname: each.callcount / seconds for each in functions})
 
 
 @directed

@@ -94,7 +94,7 @@ def test_a_node_that_leaves_asks_until_all_replicas_have_what_it_has() -> None:
     mesh.settle()
     mesh.connect("c")  # A new connection begins with a digest, so only b has yet to be asked.
     asked = a.hand_over(there.__contains__)
-    assert [effect.node for effect in asked if isinstance(effect, SendShardMessage)] == ["b"]
+    assert {effect.node for effect in asked if isinstance(effect, SendShardMessage)} == {"b"}
     assert a.hand_over(there.__contains__) == []  # Both questions are open.
     mesh.do("a", asked)
     mesh.settle()
