@@ -311,6 +311,8 @@ def _copy_function(original: FunctionType) -> FunctionType:
     copy = FunctionType(original.__code__, original.__globals__, None, original.__defaults__, original.__closure__)
     copy.__kwdefaults__ = original.__kwdefaults__
     update_wrapper(copy, original)
+    if original.__annotate__ is None:  # A decorator may have assigned the annotations.
+        copy.__annotations__ = original.__annotations__
     return copy
 
 

@@ -47,8 +47,10 @@ class FunctionProxy:
         self.__name__ = self.__qualname__ = _NOT_IN_TOOL_NAMES.sub("_", callee.name)
         self.__doc__ = docstring or f"Call the function {callee.name}."
         self.__signature__ = signature
-        self.__annotations__ = {name: parameter.annotation for name, parameter in signature.parameters.items()}
-        self.__annotations__["return"] = signature.return_annotation
+        annotations = {name: parameter.annotation for name, parameter in signature.parameters.items()}
+        annotations["return"] = signature.return_annotation
+        self.__annotations__ = annotations
+        self.__annotate__ = lambda _format: annotations  # ``functools.wraps`` copies only this.
         if is_async:
             # ``inspect`` treats an object as a function only if it has these attributes too.
             self.__code__ = _coroutine_function.__code__

@@ -1,6 +1,7 @@
 """Functions of libraries as steps: ``as_step``, and results whose annotations do not name their classes."""
 
 import asyncio
+import functools
 import inspect
 import socket
 import typing
@@ -76,6 +77,16 @@ def test_a_framework_sees_the_function_without_its_context():
     assert (publish.__name__, publish.__doc__) == ("publish", "Publish a report.")
     assert str(inspect.signature(publish)) == "(title: str) -> bool"
     assert typing.get_type_hints(publish) == {"title": str, "return": bool}
+
+
+@simulated
+async def test_a_wrapped_remote_keeps_its_annotations(mesh):
+    @zmesh.function
+    def weather(city: str) -> int: ...
+
+    remote = (await mesh.node("desk")).remote(weather)
+    for wrapper in zmesh.as_step(remote), functools.wraps(remote, updated=())(lambda city: None):
+        assert typing.get_type_hints(wrapper) == {"city": str, "return": int}
 
 
 def test_outside_a_job_the_function_is_only_called():

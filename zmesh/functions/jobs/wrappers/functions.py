@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import annotationlib
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
@@ -72,7 +73,13 @@ def as_step(function: Any, /) -> Any:
         # Hide the context parameter from frameworks that inspect the function.
         signature = declared_signature(function)
         vars(wrapper)["__signature__"] = signature.replace(parameters=list(signature.parameters.values())[1:])
-        wrapper.__annotations__ = {key: hint for key, hint in wrapper.__annotations__.items() if key != context_name}
+
+    def annotate(wanted: int, /) -> dict[str, Any]:
+        annotations = annotationlib.get_annotations(function, format=annotationlib.Format(wanted))
+        return {key: hint for key, hint in annotations.items() if key != context_name}
+
+    # ``wraps`` copies only this function, so it loses the annotations of anything that has stored them as a dict.
+    wrapper.__annotate__ = annotate  # type: ignore[attr-defined]  # every function has it
     return wrapper
 
 
