@@ -19,6 +19,7 @@ from typing import Any, Final, Generic
 
 import zmq
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, HandlerFailed, UsageError
 from zmesh.patterns.lazy_pirate import (
@@ -262,19 +263,22 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
 
     def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
         # Holding this reentrant lock for the whole reply makes other threads wait. ``_stream`` holds it only to send.
-        with self._driver.request_lock:
-            return list(self._stream(name, frames))
+        return call_locked(self._driver.request_lock, list, self._stream(name, frames))
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes]]:
         has_begun = False
+
+        def begin() -> None:
+            nonlocal has_begun
+            process_id = os.getpid()
+            if self._requesting_pid == process_id:
+                raise UsageError(ONE_AT_A_TIME)
+            has_begun = True
+            self._requesting_pid = process_id
+            self._driver.act(self._begin_request, name, frames)
+
         try:
-            with self._driver.request_lock:
-                process_id = os.getpid()
-                if self._requesting_pid == process_id:
-                    raise UsageError(ONE_AT_A_TIME)
-                has_begun = True
-                self._requesting_pid = process_id
-                self._driver.act(self._begin_request, name, frames)
+            call_locked(self._driver.request_lock, begin)
             while part := self._driver.next_stream_part():  # An empty list marks the end of the reply.
                 yield part
         finally:

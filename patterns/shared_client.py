@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Self
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
@@ -154,29 +155,35 @@ class SharedClient(StaticGeneric[Value]):
 
     def _submit(self, answer: Future[Value] | _Answer[Value], frames: Sequence[Any]) -> _SubmittedRequest[Value]:
         process_id = os.getpid()
-        with self._lock(process_id):
-            if not self._is_closed and self._process_id != process_id:
-                uninterrupted(self._start)
-            if not self._is_closed and not self._loop.is_closed():
-                request = _SubmittedRequest(answer, self, self._loop, self._driver, self._codec)
-                # A signal handler can close the client even now.
-                try:
-                    self._loop.call_soon_threadsafe(request.start, self._machine, frames)
-                except RuntimeError:
-                    if not self._loop.is_closed():
-                        raise
-                if not self._is_closed:
-                    return request
-            raise UsageError("this client is closed: create a new one")
+        return call_locked(self._lock(process_id), self._submit_locked, process_id, answer, frames)
+
+    def _submit_locked(
+        self, process_id: int, answer: Future[Value] | _Answer[Value], frames: Sequence[Any]
+    ) -> _SubmittedRequest[Value]:
+        if not self._is_closed and self._process_id != process_id:
+            uninterrupted(self._start)
+        if not self._is_closed and not self._loop.is_closed():
+            request = _SubmittedRequest(answer, self, self._loop, self._driver, self._codec)
+            # A signal handler can close the client even now.
+            try:
+                self._loop.call_soon_threadsafe(request.start, self._machine, frames)
+            except RuntimeError:
+                if not self._loop.is_closed():
+                    raise
+            if not self._is_closed:
+                return request
+        raise UsageError("this client is closed: create a new one")
 
     def close(self) -> None:
         """Close the connection. Calls that wait for an answer raise ``UsageError``."""
-        with self._lock(os.getpid()):
-            self._finalizer.detach()
-            self._is_closed = True
-            if self._process_id == os.getpid():
-                _end_soon(self._loop, self._end)
+        call_locked(self._lock(os.getpid()), self._begin_closing)
         self._thread.join()
+
+    def _begin_closing(self) -> None:
+        self._finalizer.detach()
+        self._is_closed = True
+        if self._process_id == os.getpid():
+            _end_soon(self._loop, self._end)
 
     def dropped(self) -> int:
         """Return how many messages this object has dropped at a limit, or by closing. A warning tells why."""

@@ -30,6 +30,7 @@ from typing import Any, Final, NamedTuple, Self
 import zmq
 
 from zmesh.base.clock_steps import ClockSteps
+from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep
@@ -779,7 +780,7 @@ class TitanicStore:
     def __init__(self, path: Path, *, max_file_bytes: int, keep_s: float) -> None:
         self._keep_s = keep_s
         self._clock_steps = ClockSteps(lambda: time.time_ns() // 10**6, clock_with_sleep())
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         try:
             # One thread at a time uses the connection, though not always the one that opened it.
             self._file = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.0)
@@ -815,15 +816,13 @@ class TitanicStore:
     def do(self, job: DiskJob) -> tuple[bytes, Frames]:
         """Run a storage operation, and return its status code and result. After ``ERROR``, the file is unchanged."""
         try:
-            with self._lock:
-                return self._do[job.kind](job)
+            return call_locked(self._lock, self._do[job.kind], job)
         except sqlite3.Error as error:
             return ERROR + b" " + str(error).encode(), ()
 
     def close(self) -> None:
         # Wait for the lock, because another thread may still be running an operation whose caller was cancelled.
-        with self._lock:
-            self._file.close()
+        call_locked(self._lock, self._file.close)
 
     def _save_request(self, job: DiskJob) -> tuple[bytes, Frames]:
         self._file.execute(

@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
+from zmesh.base.process.locks import call_locked
 from zmesh.patterns.hub.events import HubEvent
 from zmesh.patterns.hub.session import ReadMark
 
@@ -28,7 +29,7 @@ class FairInbox:
 
     def __init__(self, *, takes_turns: bool = True) -> None:
         self.takes_turns = takes_turns
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._queues: dict[str, deque[InboxEntry]] = {"": deque()}
         # The peer at the front has the next turn.
         self._turns = deque(self._queues)
@@ -39,8 +40,7 @@ class FairInbox:
     def __bool__(self) -> bool:
         if self.only_name is not None:
             return bool(self.only_queue)
-        with self._lock:
-            return any(self._queues.values())
+        return call_locked(self._lock, any, self._queues.values())
 
     def append(self, name: str, entry: InboxEntry) -> None:
         if not self.takes_turns:
@@ -53,19 +53,23 @@ class FairInbox:
         # Only an empty queue is removed. So if an earlier entry is still there, the queue still has its turn.
         if len(queue) > 1:
             return
-        with self._lock:
-            if name not in self._queues:
-                self.only_name = None
-                self.popleft = self._pop_in_turn
-                self._turns.append(name)
-                self._queues[name] = queue
+        call_locked(self._lock, self._add_queue, name, queue)
+
+    def _add_queue(self, name: str, queue: deque[InboxEntry]) -> None:
+        if name not in self._queues:
+            self.only_name = None
+            self.popleft = self._pop_in_turn
+            self._turns.append(name)
+            self._queues[name] = queue
 
     def take_all(self) -> list[InboxEntry]:
+        return call_locked(self._lock, self._take_all)
+
+    def _take_all(self) -> list[InboxEntry]:
         entries: list[InboxEntry] = []
-        with self._lock:
-            for queue in self._queues.values():
-                entries += queue
-                queue.clear()
+        for queue in self._queues.values():
+            entries += queue
+            queue.clear()
         return entries
 
     def _pop_in_turn(self) -> InboxEntry:
@@ -77,14 +81,20 @@ class FairInbox:
                     return queue.popleft()
                 except IndexError:  # Another thread has taken the last entry.
                     continue
-            with self._lock:
-                name = self._turns[0]
-                if len(self._turns) > 1 and not self._queues.get(name):
-                    self._queues.pop(name, None)
-                    self._turns.remove(name)
-                if len(self._turns) == 1:
-                    self._use_only_queue()
-                    return self.only_queue.popleft()
+            entry = call_locked(self._lock, self._remove_empty_queue)
+            if entry is not None:
+                return entry
+
+    def _remove_empty_queue(self) -> InboxEntry | None:
+        """Remove the queue whose turn it is, if it is empty. If only one remains, pop its first entry."""
+        name = self._turns[0]
+        if len(self._turns) > 1 and not self._queues.get(name):
+            self._queues.pop(name, None)
+            self._turns.remove(name)
+        if len(self._turns) > 1:
+            return None
+        self._use_only_queue()
+        return self.only_queue.popleft()
 
     def _use_only_queue(self) -> None:
         (name,) = self._turns

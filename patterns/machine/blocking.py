@@ -29,6 +29,7 @@ from typing import Concatenate, Final, Generic
 
 import zmq
 
+from zmesh.base.process.locks import call_locked
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow, drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
@@ -252,8 +253,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         If the wait is interrupted, the operation is cancelled.
         """
-        with self.request_lock:
-            return self.socket_lock.call(self._ask, begin, arguments, keywords)
+        return call_locked(self.request_lock, self.socket_lock.call, self._ask, begin, arguments, keywords)
 
     def _ask(
         self, begin: Callable[..., Iterable[Effect[Item]]], arguments: tuple[object, ...], keywords: dict[str, object]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, TypeVar, TypeVarTuple
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.system import register_at_fork, wait_readable
 from zmesh.patterns.machine.interruptions import suppress_system_errors, uninterrupted
 
@@ -91,8 +92,7 @@ class SocketLock:
         thread = threading.get_ident()
         try:
             self._waiting_threads.add(thread)
-            with self._turnstile:
-                self._lock.acquire()
+            call_locked(self._turnstile, self._lock.acquire)
         finally:
             self._waiting_threads.discard(thread)
 
@@ -276,17 +276,19 @@ class _Interrupter:
 
     def set(self) -> None:
         # Sending fails if the pair is closed, or so full that it is readable anyway.
-        with self._writer_lock, suppress_system_errors():
-            self._writer.send(b"\0")
+        with suppress_system_errors():
+            call_locked(self._writer_lock, self._writer.send, b"\0")
 
     def clear(self) -> None:
         with suppress_system_errors():
             self._reader.recv(_DRAIN_BYTES)
 
     def close(self) -> None:
-        with self._writer_lock:
-            self._reader.close()
-            self._writer.close()
+        call_locked(self._writer_lock, self._close_both)
+
+    def _close_both(self) -> None:
+        self._reader.close()
+        self._writer.close()
 
     def close_after_fork(self) -> None:
         self._writer_lock = threading.RLock()  # A thread of the parent may have held the old one.

@@ -8,6 +8,7 @@ import threading
 import time
 from typing import Final
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.system import wait_readable
 from zmesh.patterns.machine.interruptions import suppress_system_errors
 
@@ -29,7 +30,7 @@ class WakeupDescriptor:
     def __init__(self) -> None:
         self._user_end, self._thread_end = socket.socketpair()
         self._user_end.setblocking(False)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         # The thread waits for these descriptors, until this deadline.
         self._watched: tuple[tuple[int, ...], float] = _NOTHING_WATCHED
         self._is_set = False
@@ -43,7 +44,10 @@ class WakeupDescriptor:
 
     def set(self) -> None:
         """Make the descriptor readable."""
-        with self._lock, suppress_system_errors():
+        call_locked(self._lock, self._set)
+
+    def _set(self) -> None:
+        with suppress_system_errors():
             self._watched = _NOTHING_WATCHED
             if not self._is_set:
                 self._thread_end.send(b"\0")
@@ -51,7 +55,10 @@ class WakeupDescriptor:
 
     def clear_until(self, descriptors: tuple[int, ...], deadline: float) -> None:
         """Make the descriptor unreadable until one of ``descriptors`` is readable, or the deadline has passed."""
-        with self._lock, suppress_system_errors():
+        call_locked(self._lock, self._clear_until, descriptors, deadline)
+
+    def _clear_until(self, descriptors: tuple[int, ...], deadline: float) -> None:
+        with suppress_system_errors():
             if self._watched != (descriptors, deadline):
                 self._watched = (descriptors, deadline)
                 self._user_end.send(b"\0")

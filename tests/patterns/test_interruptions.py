@@ -444,6 +444,17 @@ def test_interruption_leaves_no_lock_held_while_another_thread_waits(scene: Scen
     assert waiting.result(PATIENCE_S) == [b"x"]
 
 
+@pytest.mark.parametrize("kind", [patterns.LazyPirateClient, patterns.SharedClient])
+def test_another_thread_can_ask_after_an_interrupted_request(scene: Scene, kind: Any) -> None:
+    server = scene.start(patterns.FreelanceServer(ANYWHERE), echo)
+    client = scene.open(kind(server.endpoint(), **PATIENT))
+
+    def ask_from_another_thread() -> None:
+        assert scene.threads.submit(client.request, b"y").result(PATIENCE_S) == [b"y"]
+
+    scene.sweep(client, lambda: client.request(b"x"), ask_from_another_thread)
+
+
 def test_timeout_error_of_a_handler_is_not_mistaken_for_a_system_error(scene: Scene) -> None:
     server = scene.start(patterns.FreelanceServer(ANYWHERE), echo)
     client = scene.open(patterns.LazyPirateClient(server.endpoint(), **PATIENT))

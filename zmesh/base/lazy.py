@@ -22,6 +22,7 @@ from importlib import import_module
 from types import FrameType, ModuleType
 from typing import Any, Final, ForwardRef
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.process.tracebacks import is_user_file
 
 # A fork waits at most this long, because the other thread may need a module that the forking thread is importing.
@@ -37,8 +38,7 @@ def load(name: str) -> ModuleType:
 
     Collections would take a seventh of the import's time, and find little garbage.
     """
-    with _load_lock:
-        return _import_without_gc(name)
+    return call_locked(_load_lock, _import_without_gc, name)
 
 
 @functools.cache
