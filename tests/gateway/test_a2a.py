@@ -215,7 +215,7 @@ async def test_texts_data_and_files_become_arguments_and_results_become_parts(de
 async def test_a_wrong_request_gets_its_error(desk):
     partner, hello = await serve(desk, *FUNCTIONS), message_of("a")
     push = {"taskPushNotificationConfig": {"url": "https://hooks.example"}}
-    deep = request_of("SendMessage", message=message_of({"data": "X"})).replace(b'"X"', b"[" * 5000 + b"]" * 5000)
+    deep = request_of("SendMessage", message=message_of({"data": "X"})).replace(b'"X"', b"[" * 400_000 + b"]" * 400_000)
     for body, headers, reason in (
         (b"{", {}, A2AErrorCode.JSON_PARSE),
         (deep, {}, A2AErrorCode.JSON_PARSE),

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
@@ -67,6 +68,8 @@ class Etcd:
                 with urllib.request.urlopen(url, timeout=PATIENCE_S) as answer:
                     if b"true" in answer.read():
                         return
+            except urllib.error.HTTPError as error:
+                error.close()
             except OSError:
                 pass
             log = self._home / f"{number}.log"

@@ -555,7 +555,9 @@ async def test_a_batch_is_answered_in_the_versions_that_have_batches(desk):
     assert written == [answers]
 
 
-@pytest.mark.parametrize("value", [b"[" * 5000 + b"]" * 5000, b"1e999", b"9" * 5000], ids=["deep", "large", "long"])
+@pytest.mark.parametrize(
+    "value", [b"[" * 100_000 + b"]" * 100_000, b"1e999", b"9" * 5000], ids=["deep", "large", "long"]
+)
 @at_desk
 async def test_a_request_that_cannot_be_decoded_is_answered_with_its_id(desk, value):
     status, refusal = await exchange(desk, b'{"params": {"text": "]}\\"", "more": %b}, "id": 5}' % value)

@@ -396,7 +396,7 @@ async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_conn
         ([b"MDPC01", b"zmesh.publish", b"news", b"7"], "in one frame"),
         ([b"MDPC01", b"zmesh.request", {"sender": 7}], "value, data, from"),
         ([b"MDPC01", b"zmesh.publish", {"topic": "a"}], "give either 'value'"),
-        ([b"MDPC01", b"zmesh.publish", b'{"value":' + b"[" * 100_000], "nested too deeply"),
+        ([b"MDPC01", b"zmesh.publish", b'{"value":' + b"[" * 1_000_000], "nested too deeply"),
         ([b"MDPC01", b"zmesh.publish", b"\x81\xa5top"], "truncated"),
         ([b"MDPC01\0", b"count"], "'MDPC01' (6 bytes)"),
         ([b"MDPC02", b"\x01", b"zmesh.subscribe", {"topic": ""}], "subscribe to '>'"),

@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Sequence
 from contextlib import suppress
@@ -127,6 +128,9 @@ class ConsulServer(_Process):
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/v1/status/leader", timeout=PATIENCE_S) as said:
                 return len(said.read()) > len('""')
+        except urllib.error.HTTPError as error:
+            error.close()
+            return False
         except OSError:
             return False
 

@@ -1,10 +1,12 @@
 """Makes a Python on Linux lack what the Python of macOS lacks. Python runs this at its start: see ``on_a_mac``."""
 
+import ctypes.util  # noqa: F401  # On macOS, it would load functions that Linux lacks.
 import errno
 import fcntl
 import os
 import resource
 import select
+import selectors
 import signal
 import socket
 import sys
@@ -37,7 +39,7 @@ def take_names_away():
         for name in [name for name in vars(module) if name.startswith(tuple(beginnings.split()))]:
             delattr(module, name)
     socket.__all__ = [name for name in socket.__all__ if hasattr(socket, name)]  # gevent copies these
-    selectors = sys.modules["selectors"]
+    os.process_cpu_count = os.cpu_count
     selectors.DefaultSelector = selectors.PollSelector
     sysconfig.get_config_vars()  # it finds its data by the platform's name
     sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxies=dict, _get_proxy_settings=dict)  # for urllib

@@ -310,7 +310,7 @@ def test_array_is_read_from_a_table(text):
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),
         (Order, "dry_run={item:a}", "it needs single quotes around it"),
-        (list[int], "[" * 5000, "nested too deeply"),
+        (list[int], "[" * 1_000_000, "nested too deeply"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else None,
 )

@@ -62,7 +62,7 @@ def test_a_payload_is_shown_by_its_label(payload, encoding, shown):
     assert summarize(payload, encoding) == shown
 
 
-@pytest.mark.parametrize("payload", [b"[", b"9" * 30, b"[" * 9000 + b"]" * 9000, b"7" + b" " * 70_000], ids=len)
+@pytest.mark.parametrize("payload", [b"[", b"9" * 30, b"[" * 32_000 + b"]" * 32_000, b"7" + b" " * 70_000], ids=len)
 def test_a_value_that_cannot_be_printed_keeps_its_payload(payload):
     fields = value_fields(zmesh.AgentMessage(1, 2, payload, encoding=Encoding.JSON))
     assert fields["payload"] == payload.decode()
