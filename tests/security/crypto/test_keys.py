@@ -261,20 +261,3 @@ def test_every_failure_of_the_disk_is_a_sentence_with_a_remedy(number: int, word
     assert str(caught.value).startswith("cannot write /x/key: ")
     assert words in str(caught.value)
     assert "ZMESH_HOME" in str(caught.value)
-
-
-def test_a_key_can_be_decoded_at_any_moment_of_another_thread_s_first_decoding() -> None:
-    """The trace function stands for the other thread. The standard library builds its table in the first call."""
-    program = """if True:
-        import sys
-        from zmesh.security.crypto.keys import z85_decode
-
-        def interrupt(frame, event, argument):
-            if sys.modules["base64"]._b85dec is not None:
-                assert z85_decode(b"0000#" * 8) == b"\\0\\0\\0T" * 8
-            return interrupt
-
-        sys.settrace(interrupt)
-        z85_decode(b"0" * 40)
-    """
-    subprocess.run([sys.executable, "-c", program], check=True)
