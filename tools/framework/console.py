@@ -100,7 +100,7 @@ class Console:
             _print_to_stderr(report)
         elif self.as_json:
             if report.event:
-                self._write(json.dumps({"event": report.event, "time_ms": now_ms(), **report.fields}) + "\n")
+                self._write(_json_line({"event": report.event, "time_ms": now_ms(), **report.fields}) + "\n")
         elif report.beside_output:
             if sys.stderr.isatty():
                 _print_to_stderr(report)
@@ -340,6 +340,15 @@ def run_program(program: str, body: Callable[[], int]) -> int:
     except SystemExit as ended:
         # argparse exits this way after --help.
         return ended.code if isinstance(ended.code, int) else ExitCode.OK
+
+
+def _json_line(fields: Mapping[str, object]) -> str:
+    try:
+        return json.dumps(fields)
+    except RecursionError:
+        from zmesh.frontend.json_input import for_json  # Few commands need this module.
+
+        return json.dumps(for_json(fields))
 
 
 def output_lost(error: OSError) -> NoReturn:

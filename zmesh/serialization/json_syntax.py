@@ -59,6 +59,8 @@ def first_key(text: str) -> str:
 
 def describe_json_error(error: Exception, source: str | bytes) -> str:
     """The message of an error that msgspec has raised for this JSON. A syntax error gets its line and column."""
+    if isinstance(error, RecursionError):
+        return "the JSON is nested too deeply"
     malformed = _MALFORMED.fullmatch(str(error))
     if malformed is None and str(error) != _TRUNCATED:
         return str(error)

@@ -70,6 +70,13 @@ def test_a_value_that_cannot_be_printed_keeps_its_payload(payload):
     assert summarize(payload, Encoding.JSON)
 
 
+@pytest.mark.parametrize("levels", [2000, 20_000])
+@pytest.mark.parametrize("flags", [(), ("--json",)], ids=["text", "json"])
+def test_a_deeply_nested_value_ends_no_listener(home, levels, flags):
+    output_of(home, "publish", "--retain", "deep", "-", stdin=b"[" * levels + b"]" * levels)
+    assert "[[[[" in output_of(home, "listen", "deep", "--last-values", "--count", "1", *flags)
+
+
 def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
     packed = {"group": "lab.b", "payload": "y0A1gAAAAAAA", "encoding": "base64", "format": "packed"}
     words = command("zmesh", "listen", "lab.*", "--group", "lab/#", "--json", "--count", "8")

@@ -15,6 +15,7 @@ from tests.functions.jobs.programs import unrecorded
 from tests.functions.jobs.test_races import on_rig
 from tests.functions.jobs.test_store import Stored
 from zmesh import JobState
+from zmesh.functions.jobs.diagnostics.differences import checksums_of
 from zmesh.functions.steps import Step
 from zmesh.state.protocol.kv_store import Put
 
@@ -343,3 +344,10 @@ def test_the_key_of_an_actor_identifies_the_call_of_a_tool():
     network = zmesh.AgentNetwork()
     first, same, other = (checksums(network.remote(Log.add, key=key), "line") for key in "aab")
     assert first == same != other
+
+
+def test_an_argument_that_is_nested_too_deeply_gets_no_checksum():
+    deep = []
+    for _ in range(2000):
+        deep = [deep]
+    assert list(checksums_of([("deep", deep), ("flat", [1])])) == ["flat"]

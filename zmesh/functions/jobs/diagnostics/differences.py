@@ -30,7 +30,11 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
             # Split the value in two. Each *column* has all values of one field, and gets a path of its own. The
             # *skeleton* is what remains without the fields.
             columns: dict[str, list[Any]] = {}
-            skeleton = _without_instances(value, columns)
+            try:
+                skeleton = _without_instances(value, columns)
+            except RecursionError:
+                # A value that is nested too deeply gets no checksum.
+                continue
             has_room_for_fields = len(checksums) + len(pending) + len(columns) < MAX_PATHS
             if has_room_for_fields:
                 pending += [(f"{path}.{name}", column) for name, column in columns.items()]
