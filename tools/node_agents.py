@@ -28,6 +28,7 @@ from msgspec.structs import replace
 import zmesh
 from zmesh.base.config import nearest, user_path
 from zmesh.base.model import ECHO, AgentMessage
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -307,7 +308,7 @@ def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
     function = vars(module).get("lifespan")
     if type(function) is not FunctionType or function in _lifespans_in(module):
         return
-    if list(inspect.signature(function).parameters) == ["network"]:
+    if list(declared_signature(function).parameters) == ["network"]:
         _log.warning("%s.lifespan() is not run: decorate it with @zmesh.lifespan", module.__name__)
 
 
@@ -407,7 +408,7 @@ def _check_handler(handler: Any, spec: str) -> None:
     if not callable(handler):
         raise ConfigurationError(f"--agent {spec}: expected a function, or an object with a handle(message) method")
     try:
-        signature = inspect.signature(handler)
+        signature = declared_signature(handler)
     except ValueError:
         # Functions written in C may have no signature.
         return

@@ -23,6 +23,7 @@ from zmesh.base.model import STARTING_KEY
 from zmesh.base.process.logs import from_user_code
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.context import free_agent_id
 from zmesh.tools.framework.terminal import StopRequest
@@ -240,7 +241,7 @@ def _is_own_cancellation(error: BaseException) -> bool:
 
 def _takes_one_argument(function: Callable[..., object]) -> bool:
     try:
-        inspect.signature(function).bind(None)
+        declared_signature(function).bind(None)
     except TypeError:
         return False
     except ValueError:  # Functions written in C may have no signature.

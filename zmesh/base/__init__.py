@@ -17,8 +17,9 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     decoders.py     MessagePack decoders that are built on first use
     text_files.py   decodes the files that users write, in UTF-8 or UTF-16, and parses TOML
     public.py       gives public classes and functions the name of their public module
+    signatures.py   reads the signatures of users' functions
     extras.py       the optional dependencies, and the command that installs them
-    lazy.py         deferred imports and cached properties, which keep the start of a program short
+    lazy.py         deferred imports, which keep the start of a program short
     version.py      the version of zmesh and of its protocols
     config/         ``NetworkConfig``, timings and presets, address parsing, settings from variables and files
     http/           HTTP clients for etcd and Consul

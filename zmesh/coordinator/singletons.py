@@ -40,6 +40,7 @@ from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.public import exported_from
+from zmesh.base.signatures import declared_signature
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.leases import AdaptiveLease
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
@@ -633,7 +634,7 @@ def with_term(work: object) -> Work:
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
         raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
-        parameters = inspect.signature(work).parameters.values()
+        parameters = declared_signature(work).parameters.values()
     except TypeError, ValueError:
         # Some built-in functions have no signature.
         return work

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
 from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
@@ -345,7 +346,7 @@ def lifespan[Network](
         name = getattr(declared, "__qualname__", f"{declared!r:.100}")
         raise UsageError(f"@zmesh.lifespan needs an 'async def' with one 'yield', and {name} is not one")
     try:
-        inspect.signature(declared).bind(None)
+        declared_signature(declared).bind(None)
     except TypeError:
         raise UsageError(f"the lifespan {declared.__qualname__} must take one argument, the network") from None
     # The user may have applied ``@asynccontextmanager`` already.
@@ -397,5 +398,5 @@ def is_unbound(target: object) -> bool:
     """Whether this is a method that was taken from its class, and not from an instance."""
     if not inspect.isfunction(target):
         return False
-    first_parameter = next(iter(inspect.signature(target).parameters), "")
+    first_parameter = next(iter(declared_signature(target).parameters), "")
     return first_parameter == "self"

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from zmesh.base.public import exported_from
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
 
 MIDDLEWARE_ATTRIBUTE: Final = "_zmesh_middleware"
@@ -74,7 +75,7 @@ def _check(generator: Any) -> None:
     if not (inspect.isgeneratorfunction(generator) or inspect.isasyncgenfunction(generator)):
         raise UsageError(f"the middleware {name} must be a function with one 'yield', and without @contextmanager")
     try:
-        inspect.signature(generator).bind(None)
+        declared_signature(generator).bind(None)
     except TypeError:
         raise UsageError(f"the middleware {name} must take one argument, a zmesh.CallInfo") from None
 

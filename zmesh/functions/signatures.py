@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import annotationlib
 import collections.abc
 import inspect
 import typing
@@ -15,6 +14,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from zmesh.base.public import exported_from
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of
 from zmesh.functions.introspection.hints import (
@@ -426,14 +426,6 @@ def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[
 
 
 # -- reading parameters ------------------------------------------------------------------------------------------------
-
-
-def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Read a signature without failing on annotations that cannot be evaluated.
-
-    By default, ``inspect`` evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
-    """
-    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def _is_context(hint: Any) -> bool:

@@ -28,13 +28,14 @@ from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
 from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
 from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, stable_checksum
-from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
+from zmesh.functions.signatures import ContextParameter, Signature, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.serialization.mismatch import warn_once

@@ -21,6 +21,7 @@ from typing import Any, Final
 import pytest
 
 from zmesh.base.config import NetworkConfig
+from zmesh.base.signatures import declared_signature
 from zmesh.testing.local_mesh import LocalMesh
 from zmesh.testing.simulation import Simulation, direct
 from zmesh.testing.trials import revision_of
@@ -199,7 +200,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     if inspect.ismethod(function) and request.instance is not None:
         function = function.__func__.__get__(request.instance)
     world = request.getfixturevalue("simulation").world
-    parameters = inspect.signature(function).parameters
+    parameters = declared_signature(function).parameters
 
     def set_up(**arguments: Any) -> Any:
         coroutine_or_generator = function(**{name: value for name, value in arguments.items() if name in parameters})

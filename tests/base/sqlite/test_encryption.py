@@ -20,6 +20,8 @@ from zmesh.security import AuditEntry, AuditEvent
 from zmesh.security.keystore import Keystore
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
+pytest.importorskip("sqlcipher3")
+
 SECRET = b"the secret of the house"
 
 

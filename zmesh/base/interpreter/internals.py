@@ -18,7 +18,6 @@ from __future__ import annotations
 import _asyncio
 import asyncio
 import dis
-import inspect
 import sys
 import weakref
 from collections.abc import Collection, Iterable, Iterator
@@ -26,6 +25,7 @@ from operator import attrgetter
 from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final
 
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import ConfigurationError
 
 # asyncio exports these four for other implementations of loops and tasks ("Extending asyncio" in its manual).
@@ -52,7 +52,7 @@ def check_replay_support(function: str) -> None:
     is_present = {
         "Task._fut_waiter": hasattr(_asyncio.Task, "_fut_waiter"),
         "asyncio.tasks._GatheringFuture": hasattr(asyncio.tasks, "_GatheringFuture"),
-        "the parameter fs of as_completed": "fs" in inspect.signature(asyncio.tasks.as_completed).parameters,
+        "the parameter fs of as_completed": "fs" in declared_signature(asyncio.tasks.as_completed).parameters,
         "the opcode RAISE_VARARGS": "RAISE_VARARGS" in dis.opmap,
         **{f"a Python function asyncio.{name}": _has_known_frames(name) for name in _NAMED_FUNCTIONS},
     }

@@ -9,11 +9,12 @@ from functools import cached_property
 from inspect import Parameter
 from typing import Annotated, Any, Final, Self
 
+from zmesh.base.signatures import declared_signature
 from zmesh.functions.callee import Callee
 from zmesh.serialization.references import Schema, copied, referenced_name, subschemas
 
 _JSON_TYPES: Final = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
-_UNKNOWN_SIGNATURE: Final = inspect.signature(lambda *args, **kwargs: None)
+_UNKNOWN_SIGNATURE: Final = declared_signature(lambda *args, **kwargs: None)
 # Model vendors refuse a tool whose name has other characters, such as the dot in ``Chat.say``.
 _NOT_IN_TOOL_NAMES: Final = re.compile(r"[^\w-]")
 

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
 from zmesh.gateway.raw_json import decoded, is_null, is_object, is_string, split_object, validated
 
@@ -71,7 +72,7 @@ _PARAMETER_DESCRIPTIONS: Final = {
 
 
 def _parameters(run: ToolMethod) -> dict[str, inspect.Parameter]:
-    return {name: each for name, each in inspect.signature(run).parameters.items() if name != "self"}
+    return {name: each for name, each in declared_signature(run).parameters.items() if name != "self"}
 
 
 def tool_description(name: str, text: str, run: ToolMethod) -> dict[str, object]:

@@ -11,11 +11,12 @@ from typing import Any, overload
 
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
+from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.jobs.execution import Execution, JobScope
 from zmesh.functions.jobs.replay.scope import SCOPE
-from zmesh.functions.signatures import context_parameter, declared_signature
+from zmesh.functions.signatures import context_parameter
 from zmesh.functions.steps import Step
 
 
