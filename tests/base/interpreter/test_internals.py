@@ -20,7 +20,7 @@ REMOVALS = {
     "Task._fut_waiter": lambda patch: patch.setattr(_asyncio, "Task", object),
     "_GatheringFuture": lambda patch: patch.delattr(asyncio.tasks, "_GatheringFuture"),
     "fs of as_completed": lambda patch: patch.setattr(asyncio.tasks, "as_completed", lambda awaitables: None),
-    "RAISE_VARARGS": lambda patch: patch.delitem(dis.opmap, "RAISE_VARARGS"),
+    "RAISE_VARARGS": lambda patch: patch.setattr(dis, "opmap", {}),
     "function asyncio.sleep": lambda patch: patch.setattr(asyncio.sleep, "__module__", "_asyncio"),
     "function asyncio.wait_for": lambda patch: patch.setattr(asyncio.wait_for, "__module__", "asyncio.waiting"),
     "function asyncio.Condition.wait": lambda patch: patch.delattr(asyncio.Condition, "wait"),
