@@ -200,8 +200,7 @@ def test_a_layer_imports_only_what_it_may_from_outside(layer: str) -> None:
         for module in _modules(layer) - with_own_rule
         for name in _graph().find_modules_directly_imported_by(module)
         if not _is_allowed(name.partition(".")[0], OUTSIDE[layer])
-        if name not in ("random", "typing_extensions")
-        or name in _graph(at_run_time=True).find_modules_directly_imported_by(module)
+        if name != "random" or name in _graph(at_run_time=True).find_modules_directly_imported_by(module)
     }
     assert forbidden == set()
 

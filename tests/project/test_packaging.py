@@ -141,7 +141,6 @@ def test_what_is_imported_is_what_is_required() -> None:
     required = {re.match(r"[\w-]+", line)[0] for line in [*project["dependencies"], *extras]}
     imported = grimp.build_graph("zmesh", include_external_packages=True, cache_dir=None).modules
     outside = {name.partition(".")[0] for name in imported} - sys.stdlib_module_names - {"zmesh"}
-    outside.discard("typing_extensions")  # type checkers include it, and test_layers.py forbids it at run time
     assert {MODULES.get(name, name) for name in required} >= outside
     assert {MODULES.get(name, name) for name in required} - {
         "tzdata",

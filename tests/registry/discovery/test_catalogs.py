@@ -396,7 +396,7 @@ async def test_a_node_that_never_sees_its_own_entry_says_so() -> None:
 def test_a_plain_authority_is_accepted_where_python_is_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     strict = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
-    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)  # as from 3.13 on
+    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)
     context = tls_context(TlsFiles())
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.check_hostname, context.verify_mode) == (True, ssl.CERT_REQUIRED)

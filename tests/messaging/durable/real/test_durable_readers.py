@@ -12,7 +12,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop
 
 
 async def _next(agent: zmesh.Agent) -> bytes:
-    """As ``asyncio.wait_for(anext(agent), PATIENCE_S)`` gives it in Python 3.11: from a task of its own."""
+    """Read the next message in a task of its own."""
 
     async def one() -> bytes:
         return (await anext(agent)).payload
