@@ -357,6 +357,9 @@ async def test_an_only_voter_whose_disk_is_full_deletes_and_then_has_room(home: 
             a = await mesh.node("a")
             for number in range(20):
                 await a.state.strong(f"k{number}").put(bytes(400_000))
+            # A key's first write needs room for its marker in the weak store.
+            for key in "small", "large":
+                await a.state.put(key, b"first", consistency=ConsistencyLevel.STRONG)
             fill(place)
             with suppress(zmesh.MinorityPartition):
                 while True:

@@ -65,7 +65,7 @@ def test_each_way_to_call_a_model_survives_a_crash_or_is_refused_at_once(tmp_pat
                 job.answer(True)
                 first, replayed = job.result(PATIENCE_S)
                 # A new worker may have a generic class only without its type arguments.
-                assert first.replace("[~ResponseFormatT]", "") == replayed.replace("[~ResponseFormatT]", ""), way
+                assert first.replace("[TypeVar]", "") == replayed.replace("[TypeVar]", ""), way
                 if way.endswith(("parse", "structured", "run")):
                     assert "City(name='Oslo')" in replayed, way
                 elif replayed.startswith("Notes"):
