@@ -1,4 +1,4 @@
-"""The commands that list nodes and agents, and take a node out of service.
+"""The commands that list nodes and agents, and take a machine or a node out of service.
 
 A command is typed at a node's prompt, or in a shell (``context.is_shell``). From a shell, either a running node
 executes it, or it joins the mesh as a short-lived client (``context.is_client``). The parameter ``every`` is the option
@@ -17,10 +17,9 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, is_builtin, now_ms
-from zmesh.errors import NetworkError, UsageError
-from zmesh.tools.framework.command_socket import describe_unresponsive_node
+from zmesh.errors import NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
-from zmesh.tools.framework.context import CommandContext, is_unheard, table_reports
+from zmesh.tools.framework.context import LIVE_STATUSES, CommandContext, is_unheard, table_reports
 from zmesh.tools.framework.options import LIST_ALL, SWITCH, Argument, Reports, network_command, parse_as
 from zmesh.tools.framework.output import (
     MAX_LISTED,
@@ -76,7 +75,7 @@ def _visible_nodes(context: CommandContext) -> list[NodeInfo]:
     if not context.is_shell:
         return nodes
     # Hide the clients of earlier commands.
-    nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
+    nodes = [node for node in nodes if not node.is_client or node.status in LIVE_STATUSES]
     # A shell has no "this node", so the node that executes the command is listed like any other.
     return [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
 
@@ -267,40 +266,53 @@ def _on_or_off(word: str) -> bool:
     in_shell=False,
 )
 async def maintenance(context: CommandContext, is_on: bool) -> Reports:
+    from zmesh.node.network import node_of
+
     context.network.set_maintenance(is_on)
+    node = node_of(context.network)
+    if not is_on and node.drainer.is_machine_drained:
+        await node.machine_drain.ask(None, 0.0, is_on=False)
     line = "in maintenance: receives no new load-balanced work" if is_on else "out of maintenance"
     yield Report("maintenance", [line], {"on": is_on})
 
 
 @network_command(
     "drain",
-    "drain a node: stop giving it new work, move work to other nodes where possible, and wait for the rest to finish",
-    Argument("node", "the node's name (default: this machine's node)", "NODE", options={"nargs": "?"}),
-    Argument("--end", "stop draining the node, and put it back into service", options=SWITCH),
+    "drain a machine's programs: stop giving them new work, move work to other nodes where possible, and wait for the "
+    "rest to finish",
+    Argument("node", "a machine, or one node such as desk/2 (default: this machine)", "NAME", options={"nargs": "?"}),
+    Argument("--end", "stop draining, and put the machine or node back into service", options=SWITCH),
 )
 async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
-    if node is None and context.is_client:
-        await context.wait_for_sync()
-        local_nodes = await context.other_local_nodes()
-        if local_nodes:
-            raise UsageError(f"name the node to drain: this machine runs {', '.join(local_nodes)}")
-        raise UsageError(
-            describe_unresponsive_node(context.config)
-            or "no node of the mesh is running on this machine: name the node to drain"
-        )
-    node = node or context.network.node_id
-    if end:
-        await context.network.end_maintenance(node)
-        yield Report("drained", [f"{node} is back in service"], {"node": node, "drained": False})
-        return
+    """Drain a machine or a node. The JSON has the sums of the fields of ``Unfinished``, and the affected nodes."""
+    from zmesh.node.network import node_of
+
+    await context.wait_for_sync()
     timeout_s = max(DRAIN_TIMEOUT_S, context.timeout_s)
-    left = await context.network.drain(timeout_s, node_id=node)
-    counts: dict[str, int] = msgspec.to_builtins(left)
-    unfinished = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
-    if left:
-        line = f"in maintenance; still unfinished after {timeout_s:g} s: {unfinished}"
-    else:
-        line = "drained: no work is left on the node"
-    yield Report("drained", [line], {"node": node, "drained": not left, **counts})
-    if left:
-        raise Incomplete(f"{node} is not drained yet: run the command again, or give a longer --timeout")
+    outcome = await node_of(context.network).machine_drain.ask(node, timeout_s, is_on=not end)
+    name = node or outcome.machine
+    fields = {"node": name, "nodes": sorted(outcome.left), "silent": sorted(outcome.silent)}
+    silence = [f"{node_id} did not answer" for node_id in sorted(outcome.silent)]
+    if end:
+        yield Report("drained", silence or [f"{name} is back in service"], {**fields, "drained": False})
+        if silence:
+            raise Incomplete(f"{name} may still be drained: run the command again")
+        return
+
+    totals: Counter[str] = Counter()
+    lines = []
+    for node_id, left in sorted(outcome.left.items()):
+        counts: dict[str, int] = msgspec.to_builtins(left)
+        totals.update(counts)
+        if left:
+            unfinished = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
+            lines.append(f"{node_id} is in maintenance; still unfinished after {timeout_s:g} s: {unfinished}")
+    lines += silence
+    is_drained = not lines
+    if is_drained:
+        lines.append(f"drained: no work is left on {', '.join(sorted(outcome.left)) or name}")
+    if outcome.machine != name and "/" not in name:
+        lines.append(f"{name} is only one node: 'zmesh drain {outcome.machine}' drains its whole machine")
+    yield Report("drained", lines, {**fields, "drained": is_drained, **totals})
+    if not is_drained:
+        raise Incomplete(f"{name} is not drained yet: run the command again, or give a longer --timeout")

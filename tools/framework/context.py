@@ -195,12 +195,12 @@ class CommandContext:
         return self.network.registry.agent(to) is not None
 
     async def other_local_nodes(self) -> list[str]:
-        """The names of the active nodes on this machine, such as those of programs, apart from this one and clients."""
+        """The names of the live nodes on this machine, such as those of programs, apart from this one and clients."""
         network = self.network
         keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
         local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
-        others = (node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client))
-        return [node.node_id for node in others if node.node_id in local]
+        others = (node for node in network.registry.nodes() if not (node.is_self or node.is_client))
+        return [node.node_id for node in others if node.node_id in local and node.status in LIVE_STATUSES]
 
     def did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""

@@ -12,6 +12,7 @@ On every node:
 - ``member_events``: turns the control plane's notices into changes of the registry, links and subscriptions.
 - ``partitions``: distinguishes nodes that are cut off from nodes that have died.
 - ``drain``: takes a node out of service, and waits until its work is done.
+- ``machine_drain``: drains all programs of a machine, including those that start later.
 - ``shutdown``: the grace period in which running work finishes before the node leaves.
 - ``leave_notices``: tells the peers of a leaving node to send it no more work.
 

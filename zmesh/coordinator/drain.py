@@ -1,6 +1,7 @@
 """Draining: taking a node out of service without losing work, for ``AgentNetwork.drain`` and ``zmesh drain``.
 
-``Drainer`` lets the node finish its work while it stays in the mesh.
+``Drainer`` lets the node finish its work while it stays in the mesh. ``machine_drain.py`` does that for all nodes of a
+machine.
 
 A node in *maintenance* has announced that it wants no new work. To *drain* a node is to start maintenance, and then
 wait for the work that it already has.
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -56,6 +57,11 @@ class Unfinished(Struct, frozen=True, kw_only=True):
 
     def __bool__(self) -> bool:
         return bool(self.handlers or self.queued or self.unacknowledged or self.work)
+
+
+def unfinished_of(counts: Mapping[str, int]) -> Unfinished:
+    """Convert the counts of another node's report, which has none if the maintenance has ended."""
+    return Unfinished(**{name: counts.get(name, 0) for name in Unfinished.__struct_fields__})
 
 
 class _AckBarrier:
@@ -110,6 +116,9 @@ class Drainer:
         self._unfinished_work = unfinished_work
         self._announce = announce
         self._settling_s = settling_s
+        # The node is in maintenance for either of these two reasons, which begin and end independently.
+        self._is_requested = False
+        self.is_machine_drained = False
         self._maintenance_since: float | None = None
         self._drain_waiters: dict[asyncio.Future[None], None] = {}
         self._is_announced = False
@@ -119,6 +128,19 @@ class Drainer:
         """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
         if is_on not in (True, False):
             raise UsageError(f"maintenance must be True or False, not {is_on!r:.100}")
+        self._is_requested = is_on
+        self._update_maintenance()
+
+    def set_machine_drained(self, is_on: bool) -> None:
+        self.is_machine_drained = is_on
+        self._update_maintenance()
+
+    def why_still_drained(self) -> str:
+        """Explain why this node cannot return to service on its own."""
+        return f"the whole machine of node {self._runtime.node_id} is drained: run 'zmesh drain --end' on that machine"
+
+    def _update_maintenance(self) -> None:
+        is_on = self._is_requested or self.is_machine_drained
         was_on = self._maintenance_since is not None
         if is_on is not was_on:
             self._maintenance_since = self._runtime.loop.time() if is_on else None
@@ -145,9 +167,12 @@ class Drainer:
         if not 0 <= timeout_s < inf:
             raise UsageError(f"timeout_s={timeout_s} must be finite and not negative")
         self.set(True)
+        return await self.wait_until_drained(timeout_s)
+
+    async def wait_until_drained(self, timeout_s: float) -> Unfinished:
+        """Wait for the work of a node that is in maintenance. Returns what is unfinished after ``timeout_s``."""
         loop = self._runtime.loop
-        # Until this time, new work may arrive from nodes that have not seen the announcement yet. ``set`` has just
-        # assigned ``_maintenance_since``, so the test for None only narrows the type.
+        # Until this time, new work may arrive from nodes that have not seen the announcement yet.
         settled_at = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
         done: asyncio.Future[None] = loop.create_future()
         barrier = _AckBarrier()
@@ -220,8 +245,7 @@ class Drainer:
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{advice}") from None
         if report.refusal:
             raise Refused(report.refusal)
-        # The report has no counts if the maintenance has ended.
-        return Unfinished(**{name: report.left.get(name, 0) for name in Unfinished.__struct_fields__})
+        return unfinished_of(report.left)
 
     def _on_request(self, outbox: Outbox, request: AskDrain) -> None:
         self._runtime.tasks.spawn(self._receive_drain(outbox, request))
@@ -236,6 +260,8 @@ class Drainer:
         elif request.is_on:
             logger.info("draining this node at the request of %s", node_id)
             left = asdict(await self.drain(request.timeout_ms / 1000))
+        elif self.is_machine_drained:
+            refusal = self.why_still_drained()
         else:
             self.set(False)
         if outbox.closed is None:

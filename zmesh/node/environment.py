@@ -20,6 +20,7 @@ from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.process.timers import Timers
 from zmesh.base.records import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.base.statistics import ControlStatistics
+from zmesh.coordinator.machine_drain import DrainHome
 from zmesh.messaging.durable.groups.quorum import QuorumHome
 from zmesh.messaging.durable.tables import MessageStorage
 from zmesh.node.revival.machine_home import MachineHome
@@ -30,7 +31,6 @@ from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import Authority
 from zmesh.security.ca.inventory import Inventory
 from zmesh.security.crypto.certificates import Identity
-from zmesh.security.node_identities import RunningNode
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
@@ -50,7 +50,7 @@ class CertificateIssuer(NamedTuple):
     wait_s: float = 0.0
 
 
-class NodeHome(QuorumHome, Protocol):
+class NodeHome(QuorumHome, DrainHome, Protocol):
     """A node's keys and files. No other process can use the node's name until ``release`` is called."""
 
     @property
@@ -131,9 +131,6 @@ class NodeHome(QuorumHome, Protocol):
 
         This does blocking I/O. Raises ``KeystoreError``.
         """
-
-    def local_nodes(self) -> Sequence[RunningNode]:
-        """The nodes that are running on this machine, including this node. A crashed node may still be listed."""
 
     def remembered(self) -> tuple[str, ...]:
         """The addresses of members from the last run, as "tcp://HOST:PORT". Raises ``KeystoreError``."""

@@ -19,9 +19,11 @@ import os
 import re
 import socket
 import time
+import zlib
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,7 +31,7 @@ from msgspec import Struct
 
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
-from zmesh.base.system import lock_file, open_private, remove_file, unlock_file
+from zmesh.base.system import boot_identity, lock_file, open_private, remove_file, unlock_file
 from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.security.ca.authority import (
@@ -82,6 +84,8 @@ CLIENT_LIFE_MS = 2 * DAY_MS
 SERIAL_BYTES = 7
 # ``NodeStore.guard`` locks this file, to lock the directory of all nodes.
 GUARD = ".lock"
+# A file with this prefix marks the machine as drained. The file is empty, so that a full disk has room for it.
+DRAINED = ".drained-"
 # Wait at most this long for the ``GUARD`` lock file. A process holds it for only milliseconds, unless it is suspended.
 GUARD_TIMEOUT_S = 10.0
 # A starting node waits this long for a borrowed name. Others wait for the guard meanwhile, so this must be shorter.
@@ -379,6 +383,18 @@ class NodeStore:
         """The names of the stored nodes that are below no other name."""
         return [entry for entry in self._entries() if "+" not in entry and self.is_stored(entry)]
 
+    def is_drained(self) -> bool:
+        """Whether the machine is marked as drained."""
+        return os.access(self._directory / _drain_marker(), os.F_OK)
+
+    def mark_drained(self, *, is_on: bool) -> None:
+        """Create or remove the marker of a drained machine, and remove those of earlier boots."""
+        if is_on:
+            write_private(self._directory / _drain_marker(), b"")
+        for entry in self._entries():
+            if entry.startswith(DRAINED) and not (is_on and entry == _drain_marker()):
+                remove(self._directory / entry)
+
     def is_stored(self, name: str) -> bool:
         if not NAME_PATTERN.fullmatch(name):
             return False
@@ -616,6 +632,14 @@ def _chosen_name_below(machine: str, name: str) -> str:
     if is_store_node(full_name) or is_worker_node(full_name):
         return f"{full_name}.app"
     return full_name
+
+
+@cache
+def _drain_marker() -> str:
+    """The marker's file name. It depends on the boot, so that a machine without a ``zmesh-node`` returns to service."""
+    # The rest is the network namespace, in which the programs of one home directory may differ.
+    boot, _, _ = boot_identity().partition(b" ")
+    return f"{DRAINED}{zlib.crc32(boot):08x}"
 
 
 class NodeIssuer:

@@ -99,8 +99,8 @@ def test_a_command_that_joins_by_itself_finds_the_nodes_of_its_machine(home: Pat
     run_via_node("send", "fail", "this", home=home)
     assert json.loads(run_via_node("losses", "--json", *joining, home=home).stdout)["cause"] == "handler_error"
     assert "lost/s" in json.loads(run_via_node("top", "--count", "1", "--json", *joining, home=home).stdout)
-    drained = run_via_node("drain", *joining, home=home)
-    assert (drained.returncode, b"this machine runs desk, desk/2" in drained.stderr) == (2, True)
+    ended = json.loads(run_via_node("drain", "--end", "--json", *joining, home=home).stdout)
+    assert (ended["node"], ended["nodes"]) == ("desk", ["desk", "desk/2"])
 
 
 def test_without_a_running_node_there_is_nothing_to_watch(home: Path, tmp_path: Path) -> None:

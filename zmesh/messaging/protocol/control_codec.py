@@ -301,6 +301,25 @@ class DrainReport(QueryReply, frozen=True, tag=16):
     refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
 
 
+class AskMachineDrain(NodeQuery, frozen=True, tag=51):
+    """Like ``AskDrain``, for the whole machine if that has this ``name``, and otherwise for the node that has it."""
+
+    name: WireNodeName
+    is_on: bool
+    timeout_ms: WireNumber
+
+
+class MachineDrainReport(QueryReply, frozen=True, tag=52):
+    """Answers ``AskMachineDrain``. ``left`` and ``refusal`` are those of a ``DrainReport``."""
+
+    # The name of the receiver's machine.
+    machine: WireNodeName = ""
+    # If the request has named that machine, these are its running nodes.
+    nodes: list[WireNodeName] = []
+    left: Annotated[dict[_ShortText, WireNumber], Meta(max_length=16)] = {}
+    refusal: _Detail = ""
+
+
 class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The wire format of a ``Loss``, which describes messages that were not delivered or not handled."""
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from zmesh.base.config import NetworkConfig, membership_settings, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentLog
@@ -61,6 +61,8 @@ SEARCH_INTERVAL_S: Final = 1.0
 # These stand in for two small files of a home directory. Their keys are simulated disks, so they survive restarts.
 _VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()
 _QUORUMS: Final[WeakKeyDictionary[object, dict[str, bytes]]] = WeakKeyDictionary()
+# The disks of the home directories that are marked as drained.
+_DRAINED: Final[WeakSet[object]] = WeakSet()
 # The address files of running nodes, by process.
 _ANNOUNCEMENTS: Final[WeakKeyDictionary[object, RunningNode]] = WeakKeyDictionary()
 
@@ -154,6 +156,18 @@ class SimulatedHome:
             return ()
         processes = [host.process for host in self._host.world.machine(self._host.name)]
         return [_ANNOUNCEMENTS[process] for process in processes if process is not None and process in _ANNOUNCEMENTS]
+
+    def machine_name(self) -> str:
+        return machine_of(self.identity.node_id)
+
+    def is_drained(self) -> bool:
+        return self._home_disk in _DRAINED
+
+    async def mark_drained(self, *, is_on: bool) -> None:
+        if is_on:
+            _DRAINED.add(self._home_disk)
+        else:
+            _DRAINED.discard(self._home_disk)
 
     def remembered(self) -> tuple[str, ...]:
         """Return no addresses, since discovery finds every node that has joined."""
