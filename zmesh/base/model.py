@@ -502,6 +502,16 @@ class AgentMessage(msgspec.Struct, gc=False):
         return False
 
     @property
+    def durable_id(self) -> str:
+        """The id of a durable message's send, which is unique, and the same in each redelivery; "" for any other."""
+        return ""
+
+    @property
+    def attempt(self) -> int:
+        """Which delivery of a durable message this is, from 1 to ``durable_attempts``; 1 for any other message."""
+        return 1
+
+    @property
     def is_stream(self) -> bool:
         """Whether the requester accepts a stream of items, so that the handler may be an async generator."""
         return False

@@ -20,7 +20,7 @@ from types import FunctionType, MethodType
 from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
-from zmesh.errors import HandledElsewhere, NetworkError, UsageError
+from zmesh.errors import HandledElsewhere, InvalidArguments, NetworkError, UsageError
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
@@ -253,17 +253,17 @@ class SubscriberServer:
             raise _Undecodable(f"cannot decode an event of {topic!r} as {kind}: {error}") from None
         if not self._takes_event:
             return value
-        durable_id = message.message_id if message.is_durable else ""
         sender = message.sender_node or ""
         event = Event(
             topic,
             value,
             message.key,
             message.retained,
-            durable_id,
+            message.durable_id,
             self._next_event_follows_gap,
             sender,
             message.timestamp,
+            message.attempt,
         )
         self._next_event_follows_gap = False
         return event
@@ -319,7 +319,12 @@ def _forwarder(cls: type, method: Any, options: SubscriberOptions, network: Any)
 
     async def forward(event: Event[Any]) -> None:
         argument = event if takes_event else event.value
-        await network.remote(method, key=event.key)(**{parameter: argument})
+        try:
+            await network.remote(method, key=event.key)(**{parameter: argument})
+        except InvalidArguments as error:
+            # The method is the real subscriber, so its rejection of the event is not that of a nested call.
+            error.is_of_call = False
+            raise
 
     forward.__name__ = forward.__qualname__ = f"{cls.__name__}.{method.__name__}"
     forward.__annotations__["event"] = kind if takes_event else Event[kind]  # type: ignore[valid-type]  # known only at run time

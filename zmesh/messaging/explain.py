@@ -23,7 +23,7 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.stopped_node import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
-from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
+from zmesh.messaging.links.status_reports import UNKNOWN, parse_message_id
 from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import ADVICE, LossCause
 from zmesh.messaging.validation import is_text
@@ -124,8 +124,8 @@ def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | N
 
     Raises ``JournalError``, also while the node runs: then use ``AgentNetwork.why``.
     """
-    if not is_durable_id(message_id):
-        return None
+    if parse_message_id(message_id) is not None:
+        return None  # The id is that of an ordinary message.
     report = report_from_journal(path, message_id)
     return None if report is None else _account_of(node_id, report)
 

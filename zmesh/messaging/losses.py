@@ -78,13 +78,15 @@ class Losses:
         from_agent: int | None = None,
         to_agent: int | None = None,
         ids: Sequence[str] = (),
+        durable_id: str = "",
         group: str | None = None,
         remedy: str = "",
         warns: bool = True,
     ) -> None:
         """Record the loss of ``count`` messages, from number ``first`` on, of the session with this id ``prefix``.
 
-        ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose.
+        ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose. A
+        durable message is also found by its ``durable_id``.
 
         The warning names the topic ``group``, and gives the ``remedy``, or else the cause's usual advice. With
         ``warns=False``, the loss is only counted and listed. That is for a drop that the user has chosen, and for a
@@ -115,7 +117,8 @@ class Losses:
             return
         # Each message with an id of its own gets an entry, because a range would show none of those ids.
         for number, given in enumerate(ids, first):
-            self.log.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
+            single = replace(loss, message_id=given or f"{prefix}{number:x}", count=1)
+            self.log.add(single, prefix, number, [given, durable_id])
 
     def record_received(
         self,
@@ -184,15 +187,16 @@ class Losses:
     def record_durable(
         self,
         cause: LossCause,
-        message_id: str,
+        durable_id: str,
         *,
+        given_id: str = "",
         from_agent: int,
         to_agent: int,
         detail: str = "",
         from_node: str | None = None,
         remedy: str = "",
     ) -> None:
-        """Record a durable message that will not be handled."""
+        """Record a durable message that will not be handled. ``given_id`` is its id, if its sender has chosen one."""
         # A durable message is known by its id alone, so it has no session prefix or number.
         self.record(
             cause,
@@ -202,7 +206,8 @@ class Losses:
             from_node=from_node,
             from_agent=from_agent,
             to_agent=to_agent,
-            ids=[message_id],
+            ids=[given_id or durable_id],
+            durable_id=durable_id,
             remedy=remedy,
         )
 

@@ -17,6 +17,7 @@ from abc import abstractmethod
 from asyncio import Future
 from collections.abc import Awaitable, Callable
 from copy import copy
+from functools import partial
 from math import inf
 from typing import Any, ClassVar, Final, Protocol
 
@@ -1022,7 +1023,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
             self._stream_state = StreamState()
         return self._stream_state
 
-    def __reduce__(self) -> tuple[type[AgentMessage], tuple[object, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., AgentMessage], tuple[object, ...]]:
         fields = (getattr(self, name) for name in AgentMessage.__struct_fields__)
         return AgentMessage, tuple(bytes(value) if isinstance(value, memoryview) else value for value in fields)
 
@@ -1045,6 +1046,26 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
             f"AgentMessage(from_agent={self.from_agent}, to_agent={self.to_agent}, payload={_abridged(self.payload)}, "
             f"message_type={self.message_type.name}, message_id={self.message_id!r}, sender_node={self.sender_node!r})"
         )
+
+
+class DurableMessage(ReceivedMessage, gc=False):
+    """A received durable message. The two fields are in a subclass, so that other messages stay small."""
+
+    _durable_id: str = ""
+    _attempt: int = 1
+
+    @property
+    def durable_id(self) -> str:
+        return self._durable_id
+
+    @property
+    def attempt(self) -> int:
+        return self._attempt
+
+    def __reduce__(self) -> tuple[Callable[..., AgentMessage], tuple[object, ...]]:
+        # A copy keeps its durable id, so that ``once`` also works in a pool of processes.
+        _, fields = super().__reduce__()
+        return partial(DurableMessage, _durable_id=self._durable_id, _attempt=self._attempt), fields
 
 
 def _abridged(payload: bytes) -> str:

@@ -427,7 +427,13 @@ class MessageSender:
             await self._confirm_id(agent, to, inf)
 
     async def _store(
-        self, from_agent: int, to: int | Capability, payload: bytes, options: SendOptions, sealed_for: int | None = None
+        self,
+        from_agent: int,
+        to: int | Capability,
+        payload: bytes,
+        options: SendOptions,
+        sealed_for: int | None = None,
+        given_id: str = "",
     ) -> Receipt:
         """Put a durable message into the journal. Its receiver is chosen here, unless it is ``sealed_for`` an agent."""
         if self._durable.handed_over is not None:
@@ -441,7 +447,7 @@ class MessageSender:
             check_agent_id(to)
             to_agent = to
         outbox = self._durable.outbox or await self._durable.open_outbox()
-        return await outbox.submit(from_agent, to_agent, payload, options, target, pin=pin)
+        return await outbox.submit(from_agent, to_agent, payload, options, target, pin=pin, given_id=given_id)
 
     # -- messages that the network sends without an ``Agent`` ----------------------------------------------------------
 
@@ -502,7 +508,7 @@ class MessageSender:
         return Receipt(outbox, number, message_id)
 
     def send_message(self, message: AgentMessage, *, is_durable: bool = False) -> Sending:
-        """Send a ready-made ``AgentMessage``. It keeps its id and timestamp, unless it is durable."""
+        """Send a ready-made ``AgentMessage``. It keeps its id and, unless it is durable, its timestamp."""
         send = self._store_message if is_durable else self._send_message
         if self._tracing.has_spans:
             span = self._tracing.begin("send", message.to_agent, message.from_agent, message.payload)
@@ -528,9 +534,11 @@ class MessageSender:
         to, options = _checked_unicast(message, "durable")
         data = checked_payload(message.payload, ATTACHMENT_BYTES, DURABLE_LIMIT)
         should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        # The caller may change its message during the wait.
         from_agent = message.from_agent
+        given_id = message.message_id
         await self._wait_to_store(self._agents.by_id.get(from_agent), to)
-        receipt = await self._store(from_agent, to, data, replace(options, is_durable=True))
+        receipt = await self._store(from_agent, to, data, replace(options, is_durable=True), given_id=given_id)
         return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def _send_message(self, message: AgentMessage) -> Receipt:

@@ -170,14 +170,18 @@ class EventBatch(Struct, omit_defaults=True):
     """
     was_forbidden: bool = False
     """Whether the access policy caused the ``missed`` events."""
+    attempt: int = 1
+    """Which delivery of the batch's durable event this is. A durable event is always alone in its batch."""
 
 
 class EventRejection(Struct):
-    """Tells the node that a subscriber cannot decode its current durable event, which then becomes a dead letter."""
+    """Tells the node that a subscriber does not accept its current durable event, which then becomes a dead letter."""
 
     agent_id: int
     durable_id: str
     reason: str
+    is_decoded: bool = False
+    """Whether the subscriber has raised ``InvalidArguments`` for the event. Otherwise it could not decode it."""
 
 
 # This many empty batches follow each durable event:

@@ -20,7 +20,9 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from zlib import crc32
 
@@ -30,7 +32,7 @@ from zmesh.base.model import Encoding, MessagePriority, MessageType
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.outbox import Origin, ReceivedMessage
+from zmesh.messaging.outbox import DurableMessage, Origin, ReceivedMessage
 from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.node_interface import NodeParts
 from zmesh.topics.backend import SubscribeOptions
@@ -125,10 +127,13 @@ class WaitingEvent(Struct, array_like=True):
 
     def message(self) -> ReceivedMessage:
         origin = _ReturnedOrigin(self.node_id, "", self.topic)
+        build: Callable[..., ReceivedMessage] = ReceivedMessage
         if self.is_durable:
+            # An event has no other id than its durable id.
+            build = partial(DurableMessage, _durable_id=self.message_id)
             # A message counts as durable if its origin has this callback.
             origin.on_progress = lambda _number: None
-        return ReceivedMessage(
+        return build(
             from_agent=self.from_agent,
             to_agent=None,
             payload=self.payload,

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern, matches
-from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
+from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError, is_rejection
 from zmesh.messaging.validation import check_seconds, check_wait, checked_group, checked_group_name, checked_key
 from zmesh.serialization import graph
 from zmesh.serialization.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
@@ -62,7 +62,8 @@ _READING: Final[ContextVar[_Reading | None]] = ContextVar("zmesh_reading", defau
 class Event(Struct, Generic[T], frozen=True):
     """A value that was published to a topic, as a subscriber receives it.
 
-    Comparisons ignore ``publisher`` and ``published_at_ms``, so a test can compare an event with the one it expects.
+    Comparisons ignore ``publisher``, ``published_at_ms`` and ``attempt``, so a test can compare an event with the one
+    it expects.
     """
 
     topic: str
@@ -81,6 +82,8 @@ class Event(Struct, Generic[T], frozen=True):
     """The name of the node that has published the event. For an attached client, that is the client's node."""
     published_at_ms: int = 0
     """When the event was published, in ms since the epoch by the publisher's clock."""
+    attempt: int = 1
+    """Which delivery of a durable event this is, from 1 to ``durable_attempts``. It is 1 for other events."""
 
     def _compared(self) -> tuple[object, ...]:
         return self.topic, self.value, self.key, self.retained, self.durable_id, self.after_gap
@@ -342,8 +345,9 @@ class Subscription(Generic[T]):
         self._times_subscribed = 0
         # The next event gets ``after_gap``.
         self._has_gap = False
-        # The last returned event was durable, and the node does not know yet that it is finished.
-        self._owes_acknowledgement = False
+        # The id of the last returned event if it was durable, and the node does not know yet that it is finished.
+        self._unacknowledged_id = ""
+        self._attempt = 1
         self._is_fetching = False
         self._is_closed = False
 
@@ -385,12 +389,22 @@ class Subscription(Generic[T]):
             raise
         return self
 
-    async def __aexit__(self, error_type: object, *_: object) -> None:
+    async def __aexit__(self, error_type: object, error: object = None, *_: object) -> None:
         try:
-            if error_type is None and self._owes_acknowledgement:
+            if self._unacknowledged_id and error_type is None:
                 await self._acknowledge_last_event()
+            elif self._unacknowledged_id and is_rejection(error):
+                await self._reject_last_event(str(error))
         finally:
             await self.close()
+
+    async def _reject_last_event(self, reason: str) -> None:
+        """Make a dead letter of a durable event. If the node does not answer, the event is delivered again."""
+        # A file name in the reason may have half of a surrogate pair.
+        reason = reason.encode(errors="backslashreplace").decode()
+        rejection = EventRejection(self._agent_id, self._unacknowledged_id, reason, is_decoded=True)
+        with suppress(TimeoutError, NetworkError):
+            await self._backend.reject(rejection)
 
     async def _acknowledge_last_event(self) -> None:
         """Acknowledge a durable event without asking for another one.
@@ -434,9 +448,9 @@ class Subscription(Generic[T]):
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
                 self._record_undecodable(topic, durable_id, error)
                 continue
-            event = Event(topic, value, key, retained, durable_id, self._has_gap, node_id, at_ms)
+            event = Event(topic, value, key, retained, durable_id, self._has_gap, node_id, at_ms, self._attempt)
             self._has_gap = False
-            self._owes_acknowledgement = durable_id != ""
+            self._unacknowledged_id = durable_id
             return event
         return None
 
@@ -480,7 +494,7 @@ class Subscription(Generic[T]):
                 "subscription, with the same queue= if they share the events"
             )
         stream = self._ensure_stream()
-        self._owes_acknowledgement = False
+        self._unacknowledged_id = ""
         try:
             self._is_fetching = True
             if self._rejection is not None:
@@ -505,6 +519,7 @@ class Subscription(Generic[T]):
     def _accept_batch(self, batch: EventBatch) -> None:
         """Queue each event of a batch with its source, and note what the batch says about the subscription."""
         self._events.extend(_with_sources(batch))
+        self._attempt = batch.attempt
 
         if batch.is_first:
             self._agent_id = batch.agent_id

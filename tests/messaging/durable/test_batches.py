@@ -10,7 +10,7 @@ from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, size_of, spans_of
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
-from zmesh.messaging.durable.receipts import UNAWAITED_SPANS
+from zmesh.messaging.durable.receipts import UNAWAITED_SPANS, DurableReceipt
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableBatchOptions, DurableSpan
 from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
@@ -171,7 +171,7 @@ async def test_a_message_behind_others_of_its_tick_is_checked_like_the_first(mes
         zmesh.UnknownAgent,
         *[zmesh.UsageError] * 4,
         zmesh.UnknownAgent,
-        zmesh.Receipt,
+        DurableReceipt,
         zmesh.JournalError,
     ]
     await sender.handled(first)

@@ -161,8 +161,8 @@ class BlockingSubscription(Generic[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, error_type: object, *_: object) -> None:
-        run_blocking(self._subscription.__aexit__(error_type))
+    def __exit__(self, error_type: object, error: object = None, *_: object) -> None:
+        run_blocking(self._subscription.__aexit__(error_type, error))
 
     def __iter__(self) -> Self:
         return self

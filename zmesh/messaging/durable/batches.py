@@ -23,6 +23,7 @@ from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchOptions,
     DurableSpan,
+    SpanIds,
 )
 from zmesh.messaging.protocol.durable.sender import RECORD_BYTES, SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED
@@ -40,6 +41,11 @@ def size_of(batch: DurableBatch) -> int:
     for span in batch.spans:
         payloads += span.payloads
     return sum(map(len, payloads)) + MESSAGE_BYTES * len(payloads)
+
+
+def wire_ids(stored: StoredSpan) -> str | SpanIds:
+    """The value of ``DurableSpan.message_id`` for a span."""
+    return stored.message_id if stored.given_ids is None else SpanIds(stored.message_id, stored.given_ids)
 
 
 def spans_of(
@@ -76,6 +82,11 @@ def stored_span(
         claimed_origin = origin
         origin = node_id  # A peer needs a proof to send on behalf of another node. The caller checks that proof.
     headers = span.trace if is_own else headers_from_peer(span.trace, claimed_origin)
+    durable_id = span.message_id
+    given_ids = None
+    if not isinstance(durable_id, str):
+        given_ids = durable_id.given_ids
+        durable_id = durable_id.durable_id
     return StoredSpan(
         span.to_agent,
         span.priority,
@@ -84,7 +95,7 @@ def stored_span(
         # Copy the lists: the inbox shortens them, and in a batch to this node they belong to the outbox.
         span.senders.copy(),
         span.message_type,
-        span.message_id,
+        durable_id,
         span.timestamp,
         wall_ms + span.ttl_ms if span.ttl_ms else 0,
         span.payloads.copy(),
@@ -102,6 +113,7 @@ def stored_span(
         is_poison_candidate=options.is_poison_candidate,
         origin=origin,
         encoding=options.encoding,
+        given_ids=given_ids,
         may_defer_outcome=batch.may_defer_outcomes,
     )
 

@@ -27,7 +27,7 @@ from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.mailboxes.outcomes import QUERY
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route
+from zmesh.messaging.outbox import DurableMessage, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable.effects import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
 from zmesh.messaging.received import MESSAGE_TYPES, PRIORITIES
@@ -117,12 +117,14 @@ class DispatchedSpan(Struct, eq=False):
         priority = PRIORITIES[stored.priority]
         # The lists of ``stored`` cover its whole row, so skip the messages before this span.
         skipped = span.first - stored.first
-        ids = stored.ids_from(span.first)
+        durable_ids = stored.ids_from(span.first)
+        given_ids = stored.given_ids
         senders = stored.senders
         # ``trace`` has the headers, if any. The handler does not get the internal ones.
         headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
         count = self.last - span.first + 1
+        attempt = self.attempt
         recheck_at = -inf
         for index in range(skipped, skipped + count):
             # If ``is_busy`` is still set, the previous message has no outcome yet, and this one must not overtake it.
@@ -137,7 +139,8 @@ class DispatchedSpan(Struct, eq=False):
                 recheck_at = now + RECHECK_S
             self.is_busy = True
             self.began_at = self.seen_at = now
-            yield ReceivedMessage(
+            durable_id = next(durable_ids)
+            yield DurableMessage(
                 senders[index],
                 stored.to_agent,
                 payloads[index],
@@ -145,12 +148,15 @@ class DispatchedSpan(Struct, eq=False):
                 stored.timestamp_ms,
                 0,  # ttl
                 priority,
-                next(ids),
+                durable_id if given_ids is None else given_ids[index],
                 stored.encoding,
                 origin,
                 delivery_id,
                 _trace=headers,
+                _durable_id=durable_id,
+                _attempt=attempt,
             )
+            attempt = 1  # Only the first message of a span can be a retry.
 
 
 class InboxDispatcher:

@@ -15,9 +15,10 @@ _CREATE_TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMA
 def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
     """Whether this durable message is handled for the first time, as far as the database of ``connection`` knows.
 
-    Puts the message's id into the table ``zmesh_handled`` of that database, and begins a transaction if none is open.
-    Commit that transaction together with your own changes. If the process dies after the commit, but before zmesh has
-    noted that the message was handled, the handler runs again. ``once`` then returns False.
+    Puts the message's ``durable_id`` into the table ``zmesh_handled`` of that database, and begins a transaction if
+    none is open. Commit that transaction together with your own changes. If the process dies after the commit, but
+    before zmesh has noted that the message was handled, the handler runs again. ``once`` then returns False. Two sends
+    with the same ``message_id`` are two messages. A message that is not durable is recognized by its ``message_id``.
 
         async def deposit(message):
             with database:                                   # one transaction, committed at the end
@@ -33,7 +34,8 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
     if not connection.in_transaction:
         connection.execute("BEGIN IMMEDIATE")  # A deferred transaction can fail if another process writes too.
     connection.execute(_CREATE_TABLE)
-    added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (message.message_id,))
+    key = message.durable_id or message.message_id
+    added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (key,))
     return added.rowcount == 1
 
 

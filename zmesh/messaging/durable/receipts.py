@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right, insort
 from collections.abc import Callable, Iterator
+from itertools import repeat
 from operator import attrgetter
 from typing import Final
 from weakref import ref
@@ -36,6 +37,14 @@ PAUSED: Final = "paused"  # The server has paused its deliveries, so that the se
 SENT, ACKED, ENDED = range(3)
 
 
+class DurableReceipt(Receipt, frozen=True, gc=False):
+    """The receipt of a durable message to one receiver."""
+
+    @property
+    def durable_id(self) -> str:
+        return f"{self._sender.receipt_prefix}{self._number:x}"
+
+
 class SpanProgress:
     """How far the messages of one span have come, for their receipts.
 
@@ -44,6 +53,7 @@ class SpanProgress:
 
     __slots__ = (
         "__weakref__",
+        "_given_ids",
         "_outcomes",
         "_receipts",
         "_waiting",
@@ -54,8 +64,11 @@ class SpanProgress:
         "span",
     )
 
-    def __init__(self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str) -> None:
+    def __init__(
+        self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str, given_ids: list[str] | None = None
+    ) -> None:
         self.receipt_prefix = receipt_prefix
+        self._given_ids = given_ids  # The sender has chosen these ids, one for each message.
         self.span = span  # The messages have these numbers in the outbox now.
         self.numbers = range(span.first, span.last + 1)  # The receipts keep using the original numbers.
         self.is_acked = False  # The receiving node has stored the span.
@@ -73,9 +86,9 @@ class SpanProgress:
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
         # There may be fewer futures than messages: those that this node took over from another sender share one.
-        for number, future in zip(self.numbers, futures, strict=False):
+        for number, future, given_id in zip(self.numbers, futures, self._given_ids or repeat(""), strict=False):
             if not future.done():  # The future of a cancelled sender is done already.
-                future.set_result(Receipt(self, number))
+                future.set_result(DurableReceipt(self, number, given_id))
 
     def is_sent(self, _number: int) -> bool:
         """Whether the message has left in a batch."""
@@ -139,10 +152,15 @@ class SpanProgress:
             self.reached(ACKED)
         else:
             for number in range(first, last + 1):
-                self._outcomes[number] = message_failure(f"{self.receipt_prefix}{number:x}", cause, error)
+                self._outcomes[number] = message_failure(self._message_id(number), cause, error)
         self._resolve_waiters()
         if self.on_outcome is not None:
             self.on_outcome(self, first, last, cause, error)
+
+    def _message_id(self, number: int) -> str:
+        if self._given_ids is None:
+            return f"{self.receipt_prefix}{number:x}"
+        return self._given_ids[number - self.numbers.start]
 
     def stop(self, error: NetworkError) -> None:
         """End the receipts, because the node leaves and gets no more answers."""
@@ -222,10 +240,10 @@ class DurableReceipts:
     def outcome_awaited(self) -> None:
         self._unawaited_spans = 0
 
-    def add(self, span: SentSpan, receipt_prefix: str) -> SpanProgress:
+    def add(self, span: SentSpan, receipt_prefix: str, given_ids: list[str] | None = None) -> SpanProgress:
         """Track a span that was stored."""
         self._unawaited_spans += 1
-        progress = SpanProgress(self, span, receipt_prefix)
+        progress = SpanProgress(self, span, receipt_prefix, given_ids)
         self._track(span, 0, progress)
         return progress
 

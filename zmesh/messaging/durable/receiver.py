@@ -32,6 +32,7 @@ from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl, wait_deadline
 from zmesh.messaging.durable.forwarding.proofs import check_origin, has_proof
+from zmesh.messaging.durable.given_ids import EndedIds
 from zmesh.messaging.durable.inbox_policy import InboxPolicy
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
@@ -163,6 +164,7 @@ class DurableInbox:
         self.held_bytes = 0  # The messages that are being stored, or have not ended, have this size.
         self.store_error = ""  # If the last messages could not be stored, this says why.
         self.moved = MovedMessages()
+        self.ended_ids = EndedIds()
         # The journal has yet to commit these batches. Each one's callback maps to the agents of its new messages.
         self._uncommitted_batches: dict[object, dict[int, None]] = {}
         # A message has ended on its last attempt, and its deletion may not have been submitted yet. After a crash, the
@@ -569,7 +571,7 @@ class DurableInbox:
         self._losses.record(LossCause.REFUSED, span, text, remedy)
         self._tell_sender(span, LossCause.REFUSED, text)
         revoked = revocation.machine if revocation is not None and self._policy.is_revoked(span) else ""
-        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text, revoked)
+        self._losses.report_dead_letter(stored.visible_id(span.first), stored.to_agent, text, revoked)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
@@ -581,7 +583,7 @@ class DurableInbox:
 
     def _make_dead_letter(self, effect: MakeDeadLetter) -> None:
         span = effect.span
-        (message_id,) = self.spans.ids_of(span)
+        message_id = self.spans.by_row[span.row].visible_id(span.first)
         self._losses.record(LossCause.DEAD_LETTER, span, effect.error)
         self._tell_sender(span, "handler_error", effect.error)
         self._losses.report_dead_letter(message_id, span.sequence.to_agent, effect.error)
@@ -600,6 +602,8 @@ class DurableInbox:
             if self.reporter is not None and may_be_replayed_letter:
                 self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
 
+        if stored.given_ids is not None:
+            self.ended_ids.add(stored, span.first, span.last)
         # The row, and the memory of its payloads, are released only when all its messages have ended.
         is_row_finished = stored.end(span.first, span.last)
         self.held_bytes -= MESSAGE_BYTES * span.length
@@ -841,7 +845,7 @@ class DurableInbox:
                 continue
             has_unstarted_messages = not dispatched.is_busy or dispatched.next < span.last
             if has_unstarted_messages or any(self.machine.waiting_spans(span.sequence)):
-                message_id = dispatched.stored.ids()[dispatched.next - dispatched.stored.first]
+                message_id = dispatched.stored.visible_id(dispatched.next)
                 yield span.sequence.to_agent, message_id, silent_s
 
 
@@ -954,10 +958,12 @@ class InboxLosses:
     def record(self, cause: LossCause, span: ReceivedSpan, detail: str, remedy: str = "") -> None:
         stored = self._spans.by_row[span.row]
         senders = stored.senders[span.first - stored.first :]
-        for message_id, from_agent in zip(self._spans.ids_of(span), senders, strict=False):
+        messages = zip(self._spans.ids_of(span), senders, strict=False)
+        for number, (durable_id, from_agent) in enumerate(messages, span.first):
             self._runtime.losses.record_durable(
                 cause,
-                message_id,
+                durable_id,
+                given_id=stored.given_id(number),
                 from_agent=from_agent,
                 to_agent=stored.to_agent,
                 from_node=stored.sender_node,

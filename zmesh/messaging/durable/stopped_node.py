@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -21,8 +22,10 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.given_ids import stored_durable_ids
 from zmesh.messaging.durable.outbox.sender import new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
+from zmesh.messaging.durable.storage.message_table import MessageJournal
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import MESSAGES_FILE, DeadLetter, InboxTable, OutboxTable
 from zmesh.messaging.links.status_reports import report_with
@@ -158,17 +161,25 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
         raise JournalError(f"no journal at {path}")
     journal = Journal(path, MESSAGES_FILE)
     try:
-        if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
-            return waits_at_sender(is_out=False)
-        inbox = InboxTable(journal)
-        for span in inbox.load_now():
-            ids = span.ids()
-            if message_id in ids:
-                number = span.first + ids.index(message_id)
-                return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
-        return dead_letter_report(wait_for(inbox.dead_letters), message_id)
+        for durable_id in (message_id, *journal.run(partial(stored_durable_ids, message_id))):
+            report = _report_by_durable_id(journal, durable_id)
+            if report is not None:
+                return report
+        return None
     finally:
         journal.close()
+
+
+def _report_by_durable_id(journal: MessageJournal, durable_id: str) -> MessageReport | None:
+    if any(durable_id in span.ids() for span in OutboxTable(journal).load_now()):
+        return waits_at_sender(is_out=False)
+    inbox = InboxTable(journal)
+    for span in inbox.load_now():
+        ids = span.ids()
+        if durable_id in ids:
+            number = span.first + ids.index(durable_id)
+            return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
+    return dead_letter_report(wait_for(inbox.dead_letters), durable_id)
 
 
 async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:

@@ -225,12 +225,13 @@ class InboxEntry(NamedTuple):
     from_agent: int
     sender_node: str
     message_type: int
-    message_id: str
+    message_id: str  # This is the durable id.
     expires_ms: int
     timestamp_ms: int
     payload_bytes: int
     attempts: int
     encoding: Encoding = Encoding.BYTES
+    given_id: str = ""  # The sender has chosen this id.
 
 
 @exported_from("zmesh")
@@ -249,6 +250,11 @@ class DeadLetter(NamedTuple):
     @property
     def message_id(self) -> str:
         """The id in the sender's receipt."""
+        return self.message.given_id or self.message.message_id
+
+    @property
+    def durable_id(self) -> str:
+        """The unique id of the message's send. A replay keeps it."""
         return self.message.message_id
 
     @property
@@ -572,6 +578,7 @@ class InboxTable(SpanTable):
             span.payload_bytes,
             attempts,
             span.encoding,
+            span.given_id(span.first),
         )
 
 

@@ -61,6 +61,11 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
         return self._given_id or f"{self._sender.receipt_prefix}{self._number:x}"
 
     @property
+    def durable_id(self) -> str:
+        """The unique id of this send, which the handler sees as ``durable_id``. It is empty unless that is durable."""
+        return ""
+
+    @property
     def is_delivered(self) -> bool:
         """Whether every node it went to has acknowledged it."""
         return self._sender.is_acknowledged(self._number)

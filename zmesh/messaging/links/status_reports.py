@@ -27,7 +27,7 @@ from zmesh.messaging.runtime import NodeRuntime
 UNKNOWN: Final = "unknown"
 UNKNOWN_ID: Final = (
     "this node has no record of the message, in its journal or among lost messages; messages with a sender-chosen id "
-    "are forgotten once they are handled"
+    "are forgotten once they are handled, unless they are durable and recent"
 )
 
 

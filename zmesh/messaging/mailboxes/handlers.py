@@ -33,13 +33,14 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.process.lock_context import context_without_locks
 from zmesh.base.public import exported_from
-from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
+from zmesh.errors import ExpectedError, HandledElsewhere, MessageTooLarge, PeerLost, is_rejection
 from zmesh.messaging.job_work import JobWork
 from zmesh.messaging.losses import CANCELLED_AT_STOP, DROPPED_AT_STOP, way_back
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, RefusalReport, ReturnReason
+from zmesh.messaging.protocol.durable.effects import REJECTED
 from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
@@ -159,11 +160,16 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     """Like ``describe_error``, for an error with which a handler rejects a request; None if the handler has failed."""
     if isinstance(error, ExpectedError):
         return EXPECTED + error.error_type, error.error_text, error.details
-    # With ``is_of_call``, the handler itself has passed invalid arguments to another function, which is its own fault.
-    if isinstance(error, InvalidArguments) and not error.is_of_call:
+    if is_rejection(error):
         _, error_text = describe_error(error)
         return INVALID_ARGUMENTS, error_text, b""
     return None
+
+
+def describe_durable_error(error: BaseException) -> tuple[str, str]:
+    """Like ``describe_error``, for the inbox, which does not retry a message that its handler has rejected."""
+    error_type, error_text = describe_error(error)
+    return REJECTED if is_rejection(error) else error_type, error_text
 
 
 def check_no_answer(message: AgentMessage, result: object) -> None:
@@ -677,7 +683,7 @@ class FailureReporter:
         """Report a handler's exception.
 
         If the exception is an expected rejection of a request, such as ``InvalidArguments``, it is only sent to the
-        requester, and does not count as a failure.
+        requester, and does not count as a failure. A durable message that is rejected becomes a dead letter at once.
         """
         if self._tracing.is_on:
             self._tracing.failed(error)
@@ -686,6 +692,9 @@ class FailureReporter:
             if rejection is not None:
                 self._answers.failure(batch.reply_to, message, *rejection)
                 return
+        elif batch.reply_to is not None and is_rejection(error):
+            self._answers.failure(batch.reply_to, message, *describe_durable_error(error))
+            return
         self._statistics.handlers_failed += 1
         if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
             logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)

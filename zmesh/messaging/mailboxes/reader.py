@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import AgentMessage
+from zmesh.errors import is_rejection
 from zmesh.messaging.mailboxes.backlog import Backlog
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import (
@@ -23,13 +24,13 @@ from zmesh.messaging.mailboxes.handlers import (
     Answer,
     FailureReporter,
     ResponseSender,
+    describe_durable_error,
     describe_error,
     describe_expected,
     for_log,
 )
 from zmesh.messaging.mailboxes.turns import CHECK_INTERVAL_S, Turns
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
-from zmesh.messaging.protocol.durable.effects import UNDECODABLE
 from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.handlers")
@@ -212,9 +213,13 @@ class BacklogReader:
                 text = f"agent {self._agent_id} was closed before it replied"
                 self._answers.failure(message._reply_to, message, CANCELLED, text)
 
-    def reject_durable(self, message_id: str, reason: str) -> None:
-        """Make a dead letter of a durable message that its reader cannot decode."""
-        self._unconfirmed.reject(message_id, reason)
+    def reject_durable(self, durable_id: str, error_type: str, reason: str) -> None:
+        """Fail a durable message that was read. With one of ``FINAL_ERRORS``, it becomes a dead letter."""
+        self._unconfirmed.reject(durable_id, error_type, reason)
+
+    def reject_last_read(self, error: BaseException) -> None:
+        """Make a dead letter of the durable message that the current task has read, for which it has raised."""
+        self._unconfirmed.reject_last_read(error)
 
     def fail_unfinished_durable(self) -> None:
         for message in self._unconfirmed.take_all():
@@ -236,8 +241,8 @@ class UnconfirmedMessages:
     - It has raised an exception, or was cancelled: the message has failed.
     - It is still running: it gets a done callback, in case no task asks again.
 
-    The callback is not added as soon as a message is read. ``asyncio.wait_for(anext(agent), 1)`` can read in a task of
-    its own, which ends before its caller has handled the message.
+    That callback is not added as soon as a message is read. ``asyncio.wait_for(anext(agent), 1)`` can read in a task of
+    its own, which ends before its caller has handled the message. An exception is reported as soon as its task ends.
     """
 
     def __init__(
@@ -250,10 +255,20 @@ class UnconfirmedMessages:
         self._fail = fail
         self._last_read: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
         self._tasks_with_callback: dict[asyncio.Task[Any], None] = {}
+        self._running_readers: dict[asyncio.Task[Any], None] = {}
 
     def add(self, message: ReceivedMessage) -> None:
         """Record that the current task has read this message."""
-        self._last_read[asyncio.current_task()] = message
+        task = asyncio.current_task()
+        self._last_read[task] = message
+        if task is not None and task not in self._running_readers:
+            self._running_readers[task] = None
+            task.add_done_callback(self._reader_ended)
+
+    def _reader_ended(self, task: asyncio.Task[Any]) -> None:
+        del self._running_readers[task]
+        if task in self._last_read and not task.cancelled() and task.exception() is not None:
+            self._confirm_or_fail(task)
 
     def finish_previous(self) -> None:
         """Finish the last message of the current task, and the messages of all tasks that have ended."""
@@ -284,14 +299,20 @@ class UnconfirmedMessages:
             return
         outbox = message._reply_to
         message._reply_to = None
-        logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
-        self._fail(outbox, message, *describe_error(error))
+        if not is_rejection(error):
+            logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
+        self._fail(outbox, message, *describe_durable_error(error))
 
-    def reject(self, message_id: str, reason: str) -> None:
+    def reject(self, durable_id: str, error_type: str, reason: str) -> None:
         for message in self._last_read.values():
-            if message.message_id == message_id and message._reply_to is not None:
-                self._fail(message._reply_to, message, UNDECODABLE, reason)
+            if message.durable_id == durable_id and message._reply_to is not None:
+                self._fail(message._reply_to, message, error_type, reason)
                 message._reply_to = None
+
+    def reject_last_read(self, error: BaseException) -> None:
+        message = self._last_read.get(asyncio.current_task())
+        if message is not None:
+            self.reject(message.durable_id, *describe_durable_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:
         """Take the messages that are not done, because the agent is closed."""

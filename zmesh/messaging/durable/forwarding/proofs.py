@@ -48,11 +48,14 @@ def _digests(span: StoredSpan) -> Iterator[bytes]:
     to_agent = 0 if span.target else receiver_of(span)
     destination = span.group, target, to_agent
     common = destination, span.priority, span.message_type, span.encoding, span.timestamp_ms, classes
-    for message_id, sender, payload in zip(span.ids(), span.senders, span.payloads or (), strict=True):
+    messages = zip(span.ids(), span.senders, span.payloads or (), strict=True)
+    for index, (message_id, sender, payload) in enumerate(messages):
         # The middle of an id names the receiver, so only its first and last part are signed.
         producer, _, _ = message_id.partition(":")
         _, _, number = message_id.rpartition(":")
-        message = common, producer, number, sender, payload
+        message: tuple[object, ...] = common, producer, number, sender, payload
+        if span.given_ids is not None:
+            message += (span.given_ids[index],)
         yield blake2b(msgpack.encode(message), digest_size=DIGEST_BYTES).digest()
 
 

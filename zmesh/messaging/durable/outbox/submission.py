@@ -96,6 +96,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
         target=target,
         trace=headers_for_handler(letter),
         encoding=letter.encoding,
+        given_ids=letter.given_ids,
     )
 
 

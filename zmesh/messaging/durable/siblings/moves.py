@@ -27,7 +27,7 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.batches import stored_span
+from zmesh.messaging.durable.batches import stored_span, wire_ids
 from zmesh.messaging.durable.expiry import ttl_ms_of, wait_deadline
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
@@ -558,7 +558,7 @@ class OutgoingSequence:
             message_type=part.message_type,
             timestamp=part.timestamp_ms,
             ttl_ms=ttl_ms_of(part, self._runtime) if part.expires_ms else 0,
-            message_id=part.message_id,
+            message_id=wire_ids(part),
             payloads=part.payloads or [],
             group=part.group,
             is_reassignable=part.is_reassignable and part.first > self.remaining_last,

@@ -23,7 +23,7 @@ A head has the following parts, in this order. Flags in the byte of the message 
 - The fixed-size fields (``_FIELDS``).
 - With the flag ``SEVERAL``: the number of messages, in four bytes.
 - With the flag ``MIXED``: the sending agent of each message, in eight bytes each.
-- The id of the first message.
+- The durable id of the first message.
 - ``from_node`` in the inbox, or ``target`` in the outbox. From version 3 on, this string may continue with a NUL, the
   character ``REASSIGNABLE`` if the sender keeps a copy, and the group to which the messages were published.
 - With the flag ``TRACED`` (version 3): the headers of a trace, then their length in four bytes.
@@ -31,7 +31,8 @@ A head has the following parts, in this order. Flags in the byte of the message 
 - The head's CRC-32.
 
 The array of ``EXTENDED`` has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts``
-and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES.
+and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES. From storage format 15
+on, messages whose sender has chosen their ids have the encoding in any case, and after it the list ``given_ids``.
 
 From storage format 14 on, a ``pin`` is stored as JSON in the header ``PIN_HEADER``.
 
@@ -80,7 +81,7 @@ class StoredSpan(Struct):
     last: int
     senders: list[int]  # The list has the sending agent of each message.
     message_type: int
-    message_id: str  # The first message has this id, and the other ids count upwards from it.
+    message_id: str  # The first message has this durable id, and the others count upwards from it.
     timestamp_ms: int
     expires_ms: int  # The time is by this machine's wall clock. With 0, the messages never expire.
     payloads: list[bytes] | None  # None means that the payloads must be read from the journal.
@@ -117,6 +118,9 @@ class StoredSpan(Struct):
 
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
+    # The ids that the sender chose, one for each message. Without them, handlers see the durable ids. Spans may share
+    # this list, so it is never changed once the messages are numbered.
+    given_ids: list[str] | None = None
     expires_at: float | None = None  # This is ``expires_ms`` on a clock that nobody can set (not stored).
     from_certificate: bytes = b""  # ``from_node`` had this certificate when the span arrived (not stored).
 
@@ -140,6 +144,7 @@ class StoredSpan(Struct):
             last=last,
             senders=self.senders[begin:end],
             message_id=next(self.ids_from(first)),
+            given_ids=self.given_ids and self.given_ids[begin:end],
             payloads=payloads[begin:end],
             payload_bytes=sum(map(len, payloads[begin:end])),
             attempts={},
@@ -147,11 +152,20 @@ class StoredSpan(Struct):
             earlier_attempts=self.attempts.get(first, self.earlier_attempts) if first == last else 0,
         )
 
+    def given_id(self, number: int) -> str:
+        """The id that the sender chose for a message, or ""."""
+        return self.given_ids[number - self.first] if self.given_ids else ""
+
+    def visible_id(self, number: int) -> str:
+        """The ``message_id`` that the handler and the receipt show for a message."""
+        return self.given_id(number) or next(self.ids_from(number))
+
     def ids(self) -> list[str]:
+        """The durable ids of the messages."""
         return list(self.ids_from(self.first))
 
     def ids_from(self, number: int) -> Iterator[str]:
-        """Lazily generate the ids of the messages from this number on."""
+        """Lazily generate the durable ids of the messages from this number on."""
         return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
 
     def row_of(self, number: int) -> int:
@@ -179,6 +193,8 @@ class StoredSpan(Struct):
                 self.message_id = next(self.ids_from(number))
             self.first = number
             del self.senders[:gone]
+            if self.given_ids is not None:
+                self.given_ids = self.given_ids[gone:]
             if self.payloads is not None:
                 del self.payloads[:gone]
 
@@ -204,6 +220,7 @@ class _Extension(NamedTuple):
     earlier_attempts: int = 0
     is_poison_candidate: bool = False
     encoding: Encoding = Encoding.BYTES
+    given_ids: list[str] | None = None
 
 
 # These are: row, receiving agent, first sending agent, ``follows``, ``expires_ms``, ``timestamp_ms``, priority, message
@@ -247,6 +264,7 @@ def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
         last=number,
         senders=[span.senders[at]],
         message_id=message_id or span.ids()[at],
+        given_ids=span.given_ids and [span.given_ids[at]],
         payloads=[payload],
         payload_bytes=len(payload),
         attempts={},
@@ -301,12 +319,16 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
         span.earlier_attempts,
         span.is_poison_candidate,
         span.encoding,
+        span.given_ids,
     )
     extension = b""
     if fields != _NO_EXTENSION:
         type_and_flags |= EXTENDED
-        # The last field, the encoding, is omitted if it is BYTES.
-        extension = msgpack.encode(fields if span.encoding else fields[:-1])
+        # The last two fields are omitted if they have their defaults.
+        if span.given_ids is not None:
+            extension = msgpack.encode(fields)
+        else:
+            extension = msgpack.encode(fields[:-1] if span.encoding else fields[:-2])
         extension += _COUNT.pack(len(extension))
 
     body = _FIELDS.pack(
@@ -370,7 +392,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
     if type_and_flags & TRACED:
         body, tail = _split_tail(body)
         trace, pin = _split_pin(_trace_decoder.decode(tail))
-    producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
+    producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding, given_ids = extension
     last = number_of(row)
     # In a row of the outbox, this string is the target. The caller knows the table, and moves it to ``target``.
     from_node, _, group_field = body[at + id_length :].decode().partition(_GROUP_SEPARATOR)
@@ -401,6 +423,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         earlier_attempts=earlier_attempts,
         is_poison_candidate=is_poison_candidate,
         encoding=encoding,
+        given_ids=given_ids,
     )
 
 

@@ -43,6 +43,8 @@ MAX_DURABLE_BATCH: Final = 4096
 MAX_ERROR_CHARS: Final = 4096
 _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
 _SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+_DurableId = Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+_GivenId = Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
 
 
 MAX_TARGET_CHARS: Final = 4096
@@ -69,10 +71,17 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     pin: Pin | None = None
 
 
-class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Consecutive durable messages that differ only in their senders and payloads.
+class SpanIds(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The first durable id of a span, and the ids that the sender chose, one for each message."""
 
-    The fields describe the first message. Each following message has the next number and the next id.
+    durable_id: _DurableId
+    given_ids: list[_GivenId]
+
+
+class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Consecutive durable messages that differ only in their senders, ids and payloads.
+
+    The fields describe the first message. Each following message has the next number and the next durable id.
     """
 
     to_agent: WireAgentId
@@ -87,7 +96,8 @@ class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     timestamp: WireTimestamp
     # This is the remaining lifetime when the batch is made, or 0 for no limit.
     ttl_ms: WireTtl
-    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+    # This is the first durable id. If the sender chose ids, it is paired with them. Other spans need no byte more.
+    message_id: _DurableId | SpanIds
     payloads: Annotated[list[bytes], Meta(min_length=1)]
     # This is the group to which the messages were published, if any.
     group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
@@ -351,7 +361,13 @@ def _checked_length(span: DurableSpan) -> int:
     count = len(span.payloads)
     if len(span.senders) != count:
         raise ProtocolViolation("malformed_post", f"a span has {count} payloads, but {len(span.senders)} senders")
-    if count > 1 and (span.first + count - 1 > MAX_NUMBER or not _is_countable(span.message_id, count)):
+    durable_id = span.message_id
+    if not isinstance(durable_id, str):
+        id_count = len(durable_id.given_ids)
+        if id_count != count:
+            raise ProtocolViolation("malformed_post", f"a span has {count} payloads, but {id_count} ids")
+        durable_id = durable_id.durable_id
+    if count > 1 and (span.first + count - 1 > MAX_NUMBER or not _is_countable(durable_id, count)):
         raise ProtocolViolation("malformed_post", "the numbers or ids of a span's messages cannot be counted upwards")
     return count
 

@@ -15,9 +15,11 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-# A message that fails with this type of error becomes a dead letter at once. Retries would fail alike, and would hold
-# up the sender's later messages for minutes.
+# A message that fails with one of these types of error becomes a dead letter at once. Retries would fail alike, and
+# would hold up the sender's later messages for minutes.
 UNDECODABLE: Final = "zmesh.Undecodable"
+REJECTED: Final = "zmesh.InvalidArguments"  # The handler has raised ``InvalidArguments`` itself.
+FINAL_ERRORS: Final = (UNDECODABLE, REJECTED)
 
 
 class RemovalCause(enum.Enum):

@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zmesh.base.backoff import Backoff
 from zmesh.errors import InternalError, check
 from zmesh.messaging.protocol.durable.effects import (
+    FINAL_ERRORS,
     SPARE,
-    UNDECODABLE,
     AckStored,
     DeleteMessages,
     DeliverSpan,
@@ -516,7 +516,7 @@ class DurableReceiver:
         if first < last:
             self._requeue_after(sequence, pending, first)
         effects: list[ReceiverEffect] = []
-        if pending.attempts >= self._max_attempts or error.startswith(UNDECODABLE):
+        if pending.attempts >= self._max_attempts or error.startswith(FINAL_ERRORS):
             effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
             self._mark_ended(pending)
             self._end_delivery(sequence)
