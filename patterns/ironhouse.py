@@ -82,7 +82,7 @@ class Certificate:
         return cls(public, secret)
 
     def save(self, directory: str | Path, name: str) -> None:
-        """Write ``name.key``, which you can give to others, and ``name.key_secret``, which only this user can read.
+        """Write ``name.key``, which you can give to others, and ``name.key_secret``. Only this user can read them.
 
         Raises ``KeystoreError`` if either file already exists or cannot be written.
         """
@@ -90,9 +90,9 @@ class Certificate:
         secret = directory / f"{name}.key_secret"
         public = f'metadata\ncurve\n    public-key = "{self.public.decode()}"\n'
         try:
-            _write(secret, f'{public}    secret-key = "{self.secret.decode()}"\n', 0o600)
+            _write(secret, f'{public}    secret-key = "{self.secret.decode()}"\n')
             try:
-                _write(directory / f"{name}.key", public, 0o644)
+                _write(directory / f"{name}.key", public)
             except OSError:
                 secret.unlink()  # Do not leave this secret key beside the public key of another pair.
                 raise
@@ -184,9 +184,9 @@ def _read_keys(file: Path) -> tuple[bytes, bytes | None]:
     return public, secret
 
 
-def _write(file: Path, text: str, mode: int) -> None:
-    """Create a file with the permissions ``mode`` from the start, so that a secret key is never exposed."""
-    with os.fdopen(open_private(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as written:
+def _write(file: Path, text: str) -> None:
+    """Create a file that is private from the start, so that a secret key is never exposed."""
+    with os.fdopen(open_private(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "w", encoding="utf-8") as written:
         written.write(text)
 
 
@@ -214,6 +214,10 @@ class Visitor(NamedTuple):
     """The user name, if the client uses PLAIN."""
     password: str
     """The password, if the client uses PLAIN."""
+
+    def __repr__(self) -> str:
+        shown = (f"{name}={value!r}" for name, value in self._asdict().items() if name != "password")
+        return f"Visitor({', '.join(shown)})"
 
 
 Decide = Callable[[Visitor], str | None]

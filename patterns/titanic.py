@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import os
 import random
 import re
 import shutil
@@ -33,7 +34,7 @@ from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
-from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep
+from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep, open_private
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.codec import Value
@@ -781,6 +782,8 @@ class TitanicStore:
         self._keep_s = keep_s
         self._clock_steps = ClockSteps(lambda: time.time_ns() // 10**6, clock_with_sleep())
         self._lock = threading.RLock()
+        real_path = os.path.realpath(path)
+        _create_private(real_path)
         try:
             # One thread at a time uses the connection, though not always the one that opened it.
             self._file = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.0)
@@ -789,6 +792,8 @@ class TitanicStore:
         try:
             for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL"):
                 self._file.execute(f"PRAGMA {pragma}")
+            # On Windows, the write-ahead log would get the permissions of its directory, and not of its database.
+            _create_private(f"{real_path}-wal")
             self._file.execute(SQLITE_FULL_SYNC)
             room_bytes = path.stat().st_size + shutil.disk_usage(path.parent).free - SPARE_BYTES
             max_pages = max(min(max_file_bytes, room_bytes) // PAGE_BYTES, 1)
@@ -861,6 +866,14 @@ class TitanicStore:
         unanswered = tuple(request_id for (request_id,) in rows)
         self._file.execute("DELETE FROM requests WHERE came_at < ?", (cutoff,))
         return OK, unanswered
+
+
+def _create_private(path: str) -> None:
+    """Create an empty file that only this user can read, unless it exists. SQLite would let everybody read it."""
+    # SQLite reports what is wrong with the path. An existing file must not be opened, because closing any descriptor of
+    # a file releases the locks that this process holds on it.
+    with contextlib.suppress(OSError):
+        os.close(open_private(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
 
 
 def _pack(frames: Sequence[bytes]) -> bytes:

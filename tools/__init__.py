@@ -7,6 +7,7 @@ it execute the command itself.
 
 - ``start.py``: the entry points of both programs.
 - ``hash_seed.py``: sets Python's hash seed, so that all workers of a mesh iterate over sets in the same order.
+- ``secret_options.py``: keeps join strings and passwords out of the command line of ``zmesh-node``.
 - ``main.py``: ``zmesh`` as a client of the command socket. It must stay quick to import.
 - ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
 - ``node.py``: ``zmesh-node``.

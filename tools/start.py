@@ -35,6 +35,10 @@ def zmesh() -> int:
 
 def zmesh_node() -> int:
     """Run ``zmesh-node``. Returns the exit code."""
+    with loading():
+        from zmesh.tools.secret_options import restart_without_secret_options
+
+        restart_without_secret_options()
     if os.getpid() == 1:
         return _run_as_init()
     if _printed_version():

@@ -47,6 +47,8 @@ _lock = threading.Lock()
 def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
     """Check that an ipc ``endpoint`` is free, and lock its directory while the ``with`` block binds the socket.
 
+    Afterwards, the socket's file is private to this user, whatever the umask.
+
     The check is needed because libzmq deletes any existing file at the path. Only a stale socket file or an empty file
     is safe to delete. Raises ``AddressInUse`` if a server is listening at the path. Raises ``ConfigurationError`` if
     the path holds anything else that must not be deleted.
@@ -61,6 +63,9 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
         if _has_listener(endpoint, path):
             raise AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another path")
         yield
+        # Some shared file systems have no permissions.
+        with contextlib.suppress(OSError):
+            os.chmod(path, 0o600)
         with _lock, contextlib.suppress(OSError):
             _own_files.put(_identity(os.stat(path)), weakref.ref(listener))
 

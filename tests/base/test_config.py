@@ -377,7 +377,7 @@ def test_discovery_without_its_extra_is_refused_with_what_to_install(
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(ConfigurationError, match=r"install the 'discovery' extra with: .*dnspython") as refused:
         NetworkConfig(discover=address)
-    assert "secret" not in str(refused.value)
+    assert "secret@" not in str(refused.value)
 
 
 # -- timings -----------------------------------------------------------------------------------------------------------
@@ -495,3 +495,20 @@ def test_own_timings_apply_to_small_meshes_and_to_large_ones_where_they_are_long
 def test_error_for_an_invalid_consul_port_names_the_address() -> None:
     with pytest.raises(ConfigurationError, match="a Consul address must be HOST"):
         NetworkConfig(discover=("consul://a:0",))
+
+
+@pytest.mark.parametrize("setting", ["bootstrap", "advertise", "listen", "node_id", "mesh", "preset"])
+@pytest.mark.parametrize(
+    "form", ["zmesh1.{0}{0}{0}", "zmesh1.{0}{0}{0}-", "zmt_{0} x", "etcd://ann:{0}@etcd:2379", "consuls://{0}@consul"]
+)
+def test_secret_in_the_wrong_setting_is_refused_and_not_quoted(setting: str, form: str) -> None:
+    secret = "Secret_0" * 4
+    with pytest.raises(ConfigurationError) as refusal:
+        NetworkConfig(**{setting: form.format(secret)})
+    assert "***" in str(refusal.value)
+    assert secret not in repr(refusal.value)
+
+
+def test_error_quotes_a_host_whose_name_begins_like_a_join_string() -> None:
+    with pytest.raises(ConfigurationError, match=r"udp://zmesh1\.example\.org"):
+        NetworkConfig(bootstrap=["udp://zmesh1.example.org"])

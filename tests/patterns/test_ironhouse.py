@@ -61,7 +61,8 @@ def test_certificate_files_are_compatible_with_pyzmq(tmp_path: Path) -> None:
     ANN.save(tmp_path, "ann")
     assert zmq.auth.load_certificate(tmp_path / "ann.key") == (ANN.public, None)
     assert zmq.auth.load_certificate(tmp_path / "ann.key_secret") == (ANN.public, ANN.secret)
-    assert (tmp_path / "ann.key_secret").stat().st_mode & 0o777 == 0o600
+    for name in ("ann.key", "ann.key_secret"):
+        assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
     zmq.auth.create_certificates(tmp_path, "theirs")
     theirs = Certificate.load(tmp_path / "theirs.key_secret")
     assert Certificate.load_allowed(tmp_path) == {ANN.public: "ann", theirs.public: "theirs"}
@@ -183,3 +184,8 @@ def test_a_message_has_its_clients_name() -> None:
 def test_a_certificate_in_place_of_its_public_key_names_the_remedy() -> None:
     with pytest.raises(UsageError, match=r"not Certificate: pass certificate\.public$"):
         ANN.client_options(SERVER)  # type: ignore[arg-type]
+
+
+def test_logging_a_visitor_does_not_reveal_its_password() -> None:
+    visitor = Visitor(name="", address="10.0.0.9", public=b"", username="ann", password="sesame")
+    assert repr(visitor) == "Visitor(name='', address='10.0.0.9', public=b'', username='ann')"

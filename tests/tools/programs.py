@@ -124,6 +124,11 @@ class Running:
         self.write(line)
         return self.expect(lambda event: event["event"] in ("result", "error"), since=seen)
 
+    def invite(self) -> str:
+        """A new join string from this node, which has ``--json``."""
+        self.event("banner")
+        return str(self.type("invite")["join"])
+
     def expect(self, wanted: Callable[[Event], bool], since: int = 0) -> Event:
         """The first such event, when it is there."""
 
@@ -231,6 +236,19 @@ class Program(Running):
             self.write(line)
             with heard_by._news:
                 heard_by._news.wait(1.0)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def session(self) -> list[int]:
+        """The ids of the process and of all that it has started in its session. Linux only."""
+        members = []
+        for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+            with contextlib.suppress(ProcessLookupError):
+                if os.getsid(pid) == self.pid:
+                    members.append(pid)
+        return members
 
     def signal(self, signum: signal.Signals) -> None:
         """Send a signal."""

@@ -152,7 +152,7 @@ def test_two_machines_enrol_and_talk(namespaces: MachineFactory, tmp_path: Path,
 def test_an_enrolled_machine_is_found_by_mdns_alone(two_machines: tuple[Machine, Machine], tmp_path: Path) -> None:
     left, right = two_machines
     with start(left, tmp_path / "left", "--name", "left", mdns=True) as first:
-        join = first.event("banner")["join"]
+        join = first.invite()
         with start(right, tmp_path / "right", "--name", "right", "--join", join, mdns=True) as second:
             know_each_other(first, second)
     with ExitStack() as stack:
@@ -176,7 +176,7 @@ def test_one_link_of_two_goes_down(
     left.wire(right, SECOND_LINK, "10.98.0")
     left.run_ip("link", "set", SECOND_LINK, "down")  # so the first link is the one in use, though both are advertised
     with start(left, tmp_path / "left", "--name", "left", mdns=mdns) as first:
-        join = first.event("banner")["join"]
+        join = first.invite()
         with start(right, tmp_path / "right", "--name", "right", "--join", join, mdns=mdns) as second:
             know_each_other(first, second)
             to_first, to_second = echo_agent(first), echo_agent(second)

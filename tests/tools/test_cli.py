@@ -95,7 +95,7 @@ def test_init_as_json(tmp_path: Path) -> None:
 
 def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path: Path) -> None:
     joined = tmp_path / "joined"
-    with node_here(joined, "--join", node.event("banner")["join"]) as other:
+    with node_here(joined, "--join", node.invite()) as other:
         other.event("banner")
     ended = run_here("zmesh", "init", home=joined)
     assert ended.returncode == 2

@@ -75,7 +75,7 @@ def test_a_job_in_a_loop_over_a_set_resumes_on_a_machine_that_has_just_joined(tm
     one = tmp_path / "one"
     two = tmp_path / "two"
     with worker(one, CRAWL, "--grace-period-s", "0.1") as first:
-        join = first.event("banner")["join"]
+        join = first.invite()
         with start_node(one) as keeper, zmesh.connect(config_of(one)) as mesh:
             keeper.event("banner")
             job = mesh.remote("crawl").spawn(words=WORDS)
@@ -97,7 +97,7 @@ def test_supervised_and_plain_workers_have_one_order_with_and_without_cached_cod
         node.event("banner")
         node.signal(signal.SIGHUP)
         events(node, "worker_started", at_least=2)
-        with worker(tmp_path / "lamp", ORDER, "--join", node.event("banner")["join"]) as plain:
+        with worker(tmp_path / "lamp", ORDER, "--join", node.invite()) as plain:
             plain.event("banner")
     (order,) = notes(tmp_path / "lamp")
     assert notes(home) == [order, order]

@@ -351,9 +351,14 @@ def alpha(tmp_path: Path) -> Iterator[NodeHere]:
 
 
 @pytest.fixture
-def beta(tmp_path: Path, alpha: NodeHere) -> Iterator[NodeHere]:
+def join_of_beta(alpha: NodeHere) -> str:
+    return alpha.invite()
+
+
+@pytest.fixture
+def beta(tmp_path: Path, alpha: NodeHere, join_of_beta: str) -> Iterator[NodeHere]:
     """A node of another home, which was invited."""
-    with node_here(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"]) as node:
+    with node_here(tmp_path / "beta", "--name", "beta", "--join", join_of_beta) as node:
         know_each_other(alpha, node)
         yield node
 
@@ -368,7 +373,8 @@ def test_without_arguments_it_founds_a_mesh_and_says_how_to_join_it(alpha: NodeH
     assert banner["mesh"] == "default"
     assert banner["fingerprint"]
     assert banner["addresses"][0].startswith("tcp://127.0.0.1:")
-    assert banner["join"].startswith("zmesh1.")
+    assert banner["join"] is None
+    assert alpha.type("invite --list")["invitations"] == []
     assert banner["agents"][0]["capabilities"] == ["echo"]
     assert set(banner["discovery"]) >= {"mdns", "bootstrap"}
 
@@ -377,7 +383,7 @@ def test_without_arguments_it_founds_a_mesh_and_says_how_to_join_it(alpha: NodeH
 def test_a_signal_makes_it_leave(alpha: NodeHere, tmp_path: Path, signum: signal.Signals) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup, the program would inherit that it is ignored
     try:
-        beta = start_node(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"])
+        beta = start_node(tmp_path / "beta", "--name", "beta", "--join", alpha.invite())
     finally:
         signal.signal(signal.SIGHUP, before)
     with beta:
@@ -484,13 +490,13 @@ def test_an_enrolled_machine_needs_no_join_string_again(alpha: NodeHere, beta: N
     assert beta.wait() == (0, "")
     with node_here(tmp_path / "beta", "--bootstrap", alpha.event("banner")["addresses"][0]) as again:
         assert again.event("node_joined")["node"]["node_id"] == "alpha"
-        assert again.event("banner")["join"] is None
+        assert not again.event("banner")["has_authority"]
 
 
-def test_a_join_string_is_good_once(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
+def test_a_join_string_is_good_once(alpha: NodeHere, beta: NodeHere, join_of_beta: str, tmp_path: Path) -> None:
     home = tmp_path / "gamma"
     home.mkdir()
-    used = run_here("zmesh-node", "--name", "gamma", "--join", alpha.event("banner")["join"], home=home)
+    used = run_here("zmesh-node", "--name", "gamma", "--join", join_of_beta, home=home)
     assert used.returncode == 3
     assert b"INFO zmesh.node: joining mesh 'default'" in used.stdout
     assert used.stderr.count(b"\n") == 1
@@ -586,7 +592,7 @@ def write_agents(home: Path) -> None:
 
 def test_a_users_agent_is_started_answers_and_is_stopped(alpha: NodeHere, tmp_path: Path) -> None:
     write_agents(tmp_path / "beta")
-    join = alpha.event("banner")["join"]
+    join = alpha.invite()
     with start_node(tmp_path / "beta", "--name", "beta", "--join", join, "--agent", "users_agents:Worker") as beta:
         alpha.expect(lambda e: e["event"] == "agent_added" and e["agent"]["agent_id"] == 9)
         assert alpha.type("request shout quiet")["payload"] == "QUIET"
@@ -657,7 +663,7 @@ def test_a_name_that_another_machine_has_is_refused_before_the_join_string_is_us
 ) -> None:
     home = tmp_path / "gamma"
     home.mkdir()
-    join = alpha.event("banner")["join"]
+    join = alpha.invite()
     ended = run_here("zmesh-node", "--name", "alpha", "--join", join, "--listen", f"127.0.0.1:{node_port()}", home=home)
     assert ended.returncode == 2
     assert b"another machine in the mesh is named 'alpha': choose another name with --name" in ended.stderr
@@ -688,11 +694,13 @@ def test_who_asks_to_be_admitted_says_where_at_once_and_ends_at_an_interrupt(tmp
     assert not (tmp_path / "default").exists()
 
 
-def test_who_was_admitted_says_nothing_of_asking_again(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
+def test_who_was_admitted_says_nothing_of_asking_again(
+    alpha: NodeHere, beta: NodeHere, join_of_beta: str, tmp_path: Path
+) -> None:
     assert beta.event("enrolling")["addresses"] == alpha.event("banner")["addresses"]
     beta.type("quit")
     beta.wait()
-    with node_here(tmp_path / "beta", "--join", alpha.event("banner")["join"]) as again:
+    with node_here(tmp_path / "beta", "--join", join_of_beta) as again:
         again.event("banner")
         assert "enrolling" not in [event["event"] for event in again.events]
 
@@ -768,7 +776,7 @@ def findings_about_the_ca(node: NodeHere) -> list[dict[str, object]]:
 
 def test_the_only_ca_key_is_advice_and_no_fault(alpha: NodeHere, tmp_path: Path) -> None:
     assert findings_about_the_ca(alpha) == []
-    with node_here(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"]) as beta:
+    with node_here(tmp_path / "beta", "--name", "beta", "--join", alpha.invite()) as beta:
         know_each_other(alpha, beta)
         for node in (alpha, beta):
             (finding,) = findings_about_the_ca(node)
@@ -843,7 +851,7 @@ def start_moved(home: Path, offset_s: int, *arguments: str) -> Program:
 def test_a_clock_that_is_off_by_a_day_does_no_harm(tmp_path: Path, offset_s: int) -> None:
     home = tmp_path / "first"
     with node_here(home, "--name", "first") as first:
-        join = first.event("banner")["join"]
+        join = first.invite()
         with start_moved(tmp_path / "second", offset_s, "--name", "second", "--join", join) as second:
             for node, other in ((first, second), (second, first)):
                 agent_id = other.event("banner")["agents"][0]["agent_id"]
@@ -857,7 +865,7 @@ def test_a_clock_that_is_off_by_a_day_does_no_harm(tmp_path: Path, offset_s: int
 def test_a_clock_that_is_two_days_behind_is_named(tmp_path: Path) -> None:
     home = tmp_path / "first"
     with node_here(home, "--name", "first") as first:
-        join = first.event("banner")["join"]
+        join = first.invite()
         with start_moved(tmp_path / "second", -48 * HOUR_S, "--name", "second", "--join", join) as second:
             code, errors = second.wait()
     assert code == 3

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 import zmesh.security
 from zmesh.base.model import now_ms
-from zmesh.errors import KeystoreError, NetworkError
+from zmesh.errors import KeystoreError, NetworkError, mask_secrets
 from zmesh.security.propagation import some_of
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext
@@ -127,7 +127,7 @@ def _write_entry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
         who=acting_user(),
-        target=" ".join([name, *_logged_words(name, arguments)]),
+        target=mask_secrets(" ".join([name, *_logged_words(name, arguments)])),
         outcome="done" if has_taken_effect else "failed",
         # The detail does not repeat the outcome.
         detail=str(error or "").removeprefix("done, "),

@@ -335,7 +335,7 @@ LABEL_WIDTH = 14
 def banner(
     info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, takes_codes: bool = False, uses_tls: bool = False
 ) -> Report:
-    """Create the banner. ``join`` is a new join string, or None if this machine does not hold the authority.
+    """Create the banner. ``join`` is a new join string, or None if the banner must not or cannot have one.
 
     ``takes_codes`` means that a user can type a new machine's pairing code at this node's prompt. The banner then
     recommends the code, because it is shorter than a join string.

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import os
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import now_ms
+from zmesh.errors import ConfigurationError
 from zmesh.security.keystore import Keystore
-
-logger = logging.getLogger("zmesh.node")
 
 
 def create_mesh_if_needed(config: NetworkConfig) -> str | None:
@@ -17,18 +15,18 @@ def create_mesh_if_needed(config: NetworkConfig) -> str | None:
 
     Returns the line to log if a mesh was created, or else None. Blocks on the disk, and raises ``KeystoreError``.
 
-    An empty ``ZMESH_JOIN`` often comes from a script that failed to get a join string. It causes only a warning,
-    because a mesh's first machine may be started in the same way on purpose.
+    Raises ``ConfigurationError`` instead of creating a mesh if ``ZMESH_JOIN`` is empty, as it is after a script has
+    failed to get a join string.
     """
     if config.join is not None or config.client:
         return None
-    was_created = Keystore(config.home, config.mesh_name).ensure(now_ms())
-    if not was_created:
-        return None
+    keystore = Keystore(config.home, config.mesh_name)
     join = os.environ.get("ZMESH_JOIN")
-    if join is not None and not join.strip():
-        logger.warning(
-            "ZMESH_JOIN is set but empty, so this machine has created its own mesh: to join an existing one, set it "
-            "to a join string from `zmesh invite`, and restart"
+    if join is not None and not join.strip() and not keystore.exists():
+        raise ConfigurationError(
+            f"ZMESH_JOIN is set but empty, and there is no mesh {config.mesh_name!r} in {config.home}: to join a mesh, "
+            "set it to a join string from `zmesh invite`. To create a new mesh, unset it, or run `zmesh init` first"
         )
+    if not keystore.ensure(now_ms()):
+        return None
     return f"created the mesh {config.mesh_name!r} in {config.home}"

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self
 
+from zmesh.base.system import open_private
 from zmesh.errors import UsageError
 from zmesh.testing.scenario import Outcome, Scenario, draw_scenario, run_trial, to_json
 from zmesh.testing.trials import (
@@ -72,7 +73,7 @@ def _check_output_paths(arguments: argparse.Namespace) -> None:
     if report is None:
         return
     try:
-        report.mkdir(parents=True, exist_ok=True)
+        report.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot create --report {report}: {error.strerror}") from None
     if not os.access(report, os.W_OK):
@@ -166,7 +167,8 @@ def _run(arguments: argparse.Namespace) -> int:
         print(f"shrunk the scenario from {before} faults to {after} in {shrunk.trials} trials")
         outcome = shrunk.outcome
     if arguments.save is not None:
-        arguments.save.write_text(to_json(outcome.scenario) + "\n", encoding="utf-8")
+        with open(arguments.save, "w", encoding="utf-8", opener=open_private) as file:
+            file.write(to_json(outcome.scenario) + "\n")
     _print_outcome(outcome, arguments)
     return 1 if outcome.is_failure else 0
 

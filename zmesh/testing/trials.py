@@ -35,7 +35,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
-from zmesh.base.system import HAS_POSIX_SIGNALS
+from zmesh.base.system import HAS_POSIX_SIGNALS, open_private
 from zmesh.base.text_files import read_text
 from zmesh.base.version import __version__
 from zmesh.errors import UsageError
@@ -644,9 +644,11 @@ def soak_text(report: SoakReport) -> str:
 
 def write_soak(reports: list[SoakReport], directory: Path) -> None:
     """Write ``soak.json`` and ``soak.txt`` into a directory, which is made if need be."""
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / "soak.json").write_bytes(msgspec.json.format(msgspec.json.encode(reports), indent=2) + b"\n")
-    (directory / "soak.txt").write_text("\n".join(soak_text(report) for report in reports) + "\n", encoding="utf-8")
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(directory / "soak.json", "wb", opener=open_private) as json_file:
+        json_file.write(msgspec.json.format(msgspec.json.encode(reports), indent=2) + b"\n")
+    with open(directory / "soak.txt", "w", encoding="utf-8", opener=open_private) as text_file:
+        text_file.write("\n".join(soak_text(report) for report in reports) + "\n")
 
 
 def replay_command(subject: str, seed: int) -> str:

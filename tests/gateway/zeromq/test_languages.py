@@ -146,7 +146,7 @@ def test_agents_in_rust_zig_and_python_work_together_and_outlive_their_node(tmp_
 
     with ExitStack() as stack:
         first = stack.enter_context(start_node(desk, "--zmq", ports[0], more=timings))
-        joining = "--join", first.event("banner")["join"], "--name", "rack"
+        joining = "--join", first.invite(), "--name", "rack"
         stack.enter_context(start_node(rack, "--zmq", ports[1], *joining, more=timings)).event("zmq")
         for home in desk, rack:
             (tmp_path / f"{home.name}.env").write_bytes(run_here("zmesh", "token", *token, home=home).stdout)

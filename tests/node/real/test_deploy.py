@@ -100,17 +100,15 @@ def test_a_machine_is_not_ready_while_the_process_with_its_replica_is_suspended(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), ("--agent", "app"), ("--agent", "app", "--workers", "1")])
-def test_a_node_with_an_empty_join_string_says_once_that_it_has_created_a_mesh(
-    engine: Engine, arguments: tuple[str, ...]
-) -> None:
-    for times in (1, 0):
-        node = from_image(engine, DISCOVERY | {"ZMESH_JOIN": ""}, {"/data": engine.volume("data")}, [])
+def test_a_node_says_once_that_it_has_created_a_mesh(engine: Engine, arguments: tuple[str, ...]) -> None:
+    # An empty join string does no harm once the mesh exists.
+    for times, variables in ((1, {}), (0, {"ZMESH_JOIN": ""})):
+        node = from_image(engine, DISCOVERY | variables, {"/data": engine.volume("data")}, [])
         node.start(["zmesh-node", *arguments])
         node.wait_until_ready(HEALTH_CHECK)
         engine.remove([node], signal.SIGTERM)
         log = node.log.read_text()
         assert log.count("INFO zmesh.node: created the mesh 'default' in /data/zmesh") == times
-        assert log.count("WARNING zmesh.node: ZMESH_JOIN is set but empty") == times
 
 
 @pytest.mark.slow

@@ -266,7 +266,7 @@ async def test_ephemeral_machines_that_write_one_after_another_share_a_replica_i
 def test_a_forgotten_node_without_a_join_string_says_so_once_and_exits(tmp_path: Path) -> None:
     home = tmp_path / "laptop"
     with node_here(tmp_path / "server", "--name", "server") as server:
-        with node_here(home, "--name", "laptop", "--join", server.event("banner")["join"]) as laptop:
+        with node_here(home, "--name", "laptop", "--join", server.invite()) as laptop:
             laptop.expect(partial(has_joined, "server"))
             server.expect(partial(has_joined, "laptop"))
         server.event("node_left")

@@ -100,7 +100,7 @@ def machines(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     desk, lamp = tmp_path / "desk", tmp_path / "lamp"
     with (
         node_here(desk, "--name", "desk") as first,
-        node_here(lamp, "--join", first.event("banner")["join"], "--name", "lamp") as second,
+        node_here(lamp, "--join", first.invite(), "--name", "lamp") as second,
     ):
         for node in (first, second):
             node.event("agent_added")  # of the other one

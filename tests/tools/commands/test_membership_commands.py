@@ -19,7 +19,7 @@ def nodes(tmp_path: Path) -> Iterator[dict[str, NodeHere]]:
     """``desk``, which has founded the mesh, and ``laptop``."""
     with ExitStack() as stack:
         desk = stack.enter_context(node_here(tmp_path / "desk", "--name", "desk"))
-        join = desk.event("banner")["join"]
+        join = desk.invite()
         laptop = stack.enter_context(node_here(tmp_path / "laptop", "--name", "laptop", "--join", join))
         for node in (desk, laptop):
             node.event("node_joined")

@@ -29,7 +29,8 @@ MAX_NAME_LENGTH = 253  # DNS allows no longer host name.
 _SCHEME = "tcp://"
 # The host is an IPv6 address in brackets, an IPv6 address with an interface, or anything without a colon.
 _HOST_AND_PORT = re.compile(r"(?P<host>\[[^\[\]/\s]+\]|[\da-fA-F:.]+%[^\[\]:/\s]+|[^\[\]:/\s]+)(?::(?P<port>\d{1,5}))?")
-_NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
+# DNS allows 63 characters between dots. That limit also keeps a join string from being logged as a host name.
+_NAME = re.compile(r"\w([\w-]{0,61}\w)?(\.\w([\w-]{0,61}\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
 _WILDCARD_HOSTS = ("*", "0.0.0.0", "::")
 

@@ -372,9 +372,9 @@ def private_transport_factory(loop: AbstractEventLoop) -> Callable[..., Any]:
 # -- files and their permissions ---------------------------------------------------------------------------------------
 
 
-def open_private(path: Path | str, flags: int, mode: int = 0o600) -> int:
-    """Like ``os.open``. The file is binary, and can be renamed while it is open. By default, a new file is private."""
-    return os.open(path, flags, mode)
+def open_private(path: Path | str, flags: int) -> int:
+    """Like ``os.open``. The file is binary, and can be renamed while it is open. A new file is private to this user."""
+    return os.open(path, flags, 0o600)
 
 
 def make_private_directory(path: Path) -> None:

@@ -59,11 +59,10 @@ _FILE_ATTRIBUTE_NORMAL: Final = 0x80
 _INVALID_HANDLE_VALUE: Final = HANDLE(-1).value
 
 
-def open_private(path: Path | str, flags: int, mode: int = 0o600) -> int:
+def open_private(path: Path | str, flags: int) -> int:
     access = DWORD(_ACCESS[flags & (os.O_WRONLY | os.O_RDWR)])
     disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_EXCL | os.O_TRUNC)]
-    is_open_to_others = mode & 0o077
-    security = None if is_open_to_others else byref(owner_only_attributes(is_directory=False))
+    security = byref(owner_only_attributes(is_directory=False))
 
     def open_handle() -> int:
         handle = kernel32.CreateFileW(
