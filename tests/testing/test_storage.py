@@ -84,7 +84,7 @@ def insert_and_fail(connection: sqlite3.Connection) -> None:
 def test_what_a_journal_has_lost_is_reported_with_the_commit(host: Host) -> None:
     told: list[JournalLoss] = []
     journal = SimulatedJournal(host, lambda function, *arguments: function(*arguments), told.append)
-    loss = JournalLoss("dead_letter_dropped", "over the limit")
+    loss = JournalLoss("corrupt_message", "a wrong checksum")
     journal.submit(lambda _: journal.report_loss(loss))
     assert told == []
     host.world.run_for(1.0)

@@ -46,6 +46,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "store_limit_bytes": ("8GiB", '"8GiB"', 8 << 30),
     "durable_limit_bytes": ("1000000", "1000000", 1_000_000),
     "durable_inbox_limit_bytes": ("1000000", "1000000", 1_000_000),
+    "durable_dead_letter_limit_bytes": ("1000000", "1000000", 1_000_000),
     "durable_attempts": ("3", "3", 3),
     "durable_silence_s": ("60", "60", 60.0),
     "durable_takeover_s": ("2.5", "2.5", 2.5),

@@ -106,6 +106,7 @@ class NodeSettings(CommonSettings):
     store_limit_bytes: int | None = None
     durable_limit_bytes: int | None = None
     durable_inbox_limit_bytes: int | None = None
+    durable_dead_letter_limit_bytes: int | None = None
     durable_attempts: int | None = None
     durable_silence_s: float | None = None
     durable_takeover_s: float | None = None

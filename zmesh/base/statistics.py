@@ -82,8 +82,6 @@ class Counters(msgspec.Struct):
     """Durable messages that became dead letters because their handler failed too often."""
     lost_damaged: int = 0
     """Durable messages that were found corrupted on the disk."""
-    dead_letter_dropped: int = 0
-    """Dead letters that were deleted, oldest first, because there were more than the limit."""
     retained_evicted: int = 0
     """Messages retained for late joiners, and dropped early because of a limit."""
     durable_stored: int = 0

@@ -336,42 +336,6 @@ def test_dead_letters_are_purged(tmp_path: Path) -> None:
     assert [[letter.letter for letter in letters] for letters in listed.values] == [[1, 3, 5], []]
 
 
-def dropped(path: Path, limit: int) -> tuple[list[int], dict[str, int]]:
-    listed = Told()
-    with opened(path) as journal:
-        inbox = InboxTable(journal, max_dead_letters=limit)
-        span = incoming(1, 8)
-        inbox.store([span])
-        bury(inbox, span, *range(1, 9))
-        inbox.dead_letters(listed)
-        settle(journal)
-        return [letter.message.number for letter in listed.values[0]], dict(journal.losses)
-
-
-def test_over_the_limit_the_oldest_dead_letters_go_and_are_counted(tmp_path: Path) -> None:
-    assert dropped(tmp_path / "j", 5) == ([4, 5, 6, 7, 8], {"dead_letter_dropped": 3})
-
-
-def test_refused_messages_push_out_no_other_dead_letters(tmp_path: Path) -> None:
-    listed = Told()
-    with opened(tmp_path / "j") as journal:
-        inbox = InboxTable(journal, max_dead_letters=4)
-        span = incoming(1, 8)
-        inbox.store([span])
-        bury(inbox, span, 1, 2)
-        inbox.delete([], new_dead_letters=[NewDeadLetter(span.row, 3, FailedAttempts("refused", 0, 0), more=4)])
-        inbox.dead_letters(listed)
-        settle(journal)
-        assert journal.losses == {"dead_letter_dropped": 3}
-        assert [(each.first, each.last) for each in inbox.load_now()] == [(8, 8)]
-    assert [letter.letter for letter in listed.values[0]] == [1, 2, 3, 4]
-
-
-@pytest.mark.ablation
-def test_without_the_limit_none_goes(tmp_path: Path) -> None:
-    assert dropped(tmp_path / "j", 1000) == ([1, 2, 3, 4, 5, 6, 7, 8], {})
-
-
 @pytest.mark.parametrize("column", ["head", "payload", "failure"])
 def test_a_damaged_dead_letter_is_set_aside(tmp_path: Path, column: str) -> None:
     listed, replayed = Told(), Told()

@@ -8,7 +8,6 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedNode, directed
 from zmesh.base.incidents import revoked_machine_in
-from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS
 from zmesh.node.network import recorded_incidents_of
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
 from zmesh.testing.authority import certify
@@ -193,8 +192,8 @@ async def test_agent_without_a_handler_reads_only_what_is_still_allowed(mesh, ch
 
 @unhurried
 async def test_limit_of_dead_letters_loses_no_message_of_a_revoked_machine(mesh):
-    count = MAX_DEAD_LETTERS + 100
-    hub, desk, laptop = await office(mesh, durable_attempts=1)
+    count = 100
+    hub, desk, laptop = await office(mesh, durable_attempts=1, durable_dead_letter_limit_bytes=10_000)
     await desk.agent(DOOR)
     await send(laptop, range(count))
     await revoke(hub)
@@ -204,7 +203,7 @@ async def test_limit_of_dead_letters_loses_no_message_of_a_revoked_machine(mesh)
     door.is_broken = True
     await send(hub, [0], DOOR + 1)
     *earlier, newest = await desk.call(desk.network.dead_letters)
-    assert (len(earlier), newest.from_node) == (count - 1, "hub")
+    assert (len(earlier), newest.from_node) == (count, "hub")
 
 
 @unhurried

@@ -431,6 +431,12 @@ _NODE_ONLY = (
         metavar="BYTES",
     ),
     Setting(
+        "durable_dead_letter_limit_bytes",
+        "bytes of one agent's dead letters at which its durable messages wait (default: 256 MiB)",
+        ValueKind.SIZE,
+        metavar="BYTES",
+    ),
+    Setting(
         "durable_attempts",
         "delivery attempts before a durable message is dead-lettered (default: 10)",
         ValueKind.COUNT,

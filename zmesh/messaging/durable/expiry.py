@@ -17,11 +17,9 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, SpanTable
 from zmesh.messaging.runtime import NodeRuntime
@@ -73,7 +71,7 @@ def _on_wall_clock(expires_at: float, runtime: NodeRuntime) -> int:
 
 
 class LetterExpiries:
-    """Remembers when the most recent dead letters expire, so that their stored expiry times can be corrected too.
+    """Remembers when dead letters expire, so that their stored expiry times can be corrected too.
 
     The spans of dead letters are not in memory, but their expiry still matters when they are replayed.
     """
@@ -82,7 +80,7 @@ class LetterExpiries:
         self._runtime = runtime
         self._table = table
         # Maps a message's id to its expiry on the lease clock.
-        self._expires_at: BoundedTable[str, float] = BoundedTable(MAX_DEAD_LETTERS)
+        self._expires_at: dict[str, float] = {}
 
     def __len__(self) -> int:
         return len(self._expires_at)
@@ -92,7 +90,10 @@ class LetterExpiries:
         if stored.expires_ms:
             expires_at = start_ttl(stored, self._runtime)
             for message_id in message_ids:
-                self._expires_at.put(message_id, expires_at)
+                self._expires_at[message_id] = expires_at
+
+    def remove(self, letter: StoredSpan) -> None:
+        self._expires_at.pop(letter.message_id, None)
 
     async def correct(self) -> None:
         """Store the expiries by the present setting of the wall clock. Raises ``JournalError``."""

@@ -16,7 +16,9 @@ ORIGIN_HEADER: Final = "zmesh-origin"
 # The time of the revocation that has made the message a dead letter. If the message is in an inbox again, an
 # administrator has replayed it in spite of that revocation.
 REVOKED_HEADER: Final = "zmesh-revoked"
-_INTERNAL: Final = frozenset({PROOF_HEADER, ORIGIN_HEADER, REVOKED_HEADER})
+# Where a work item was in its first sender's journal, if another node has passed it on (``stale_letters/``).
+POSITION_HEADER: Final = "zmesh-position"
+_INTERNAL: Final = frozenset({PROOF_HEADER, ORIGIN_HEADER, REVOKED_HEADER, POSITION_HEADER})
 
 
 def with_header(headers: dict[str, str] | None, name: str, value: str) -> dict[str, str]:

@@ -35,14 +35,17 @@ class InboxPolicy:
 
         If the span was delivered on behalf of another node, this also replaces false sender ids with ``NOBODY``.
         """
-        stored = self._spans.by_row[span.row]
+        return self.check_stored(span, self._spans.by_row[span.row])
+
+    def check_stored(self, span: ReceivedSpan, stored: StoredSpan) -> tuple[ReceivedSpan, bool | None]:
+        """Like ``check``, for messages that need not be in the inbox yet."""
         if stored.origin:
             # The original node can speak only for its own agents.
             stored.senders = [
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
             ]
-        if self.is_revoked(span) or self._is_unproven(stored):
+        if self._is_revoked(stored) or self._is_unproven(stored):
             return span, False
 
         senders = stored.senders[span.first - stored.first : 1 + span.last - stored.first]
@@ -70,7 +73,9 @@ class InboxPolicy:
 
     def is_revoked(self, span: ReceivedSpan) -> bool:
         """Whether a span is from a revoked machine, and was not replayed in spite of that."""
-        stored = self._spans.by_row[span.row]
+        return self._is_revoked(self._spans.by_row[span.row])
+
+    def _is_revoked(self, stored: StoredSpan) -> bool:
         revocation = self.revocation_of(stored)
         return revocation is not None and (stored.trace or {}).get(REVOKED_HEADER) != str(revocation.at_ms)
 

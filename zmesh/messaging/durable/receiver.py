@@ -18,9 +18,12 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
@@ -34,19 +37,22 @@ from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl,
 from zmesh.messaging.durable.forwarding.proofs import check_origin, has_proof
 from zmesh.messaging.durable.given_ids import EndedIds
 from zmesh.messaging.durable.inbox_policy import InboxPolicy
-from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
+from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
+from zmesh.messaging.durable.letter_limit import DENIED, LetterLimit
 from zmesh.messaging.durable.locator import AgentLocator, waiting_id
 from zmesh.messaging.durable.siblings.keys import SiblingKeys
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
-from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
+from zmesh.messaging.durable.stale_letters.checks import StaleLetterChecks
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, LetterHead
 from zmesh.messaging.durable.storage.message_table import MessageJournal, SequenceEnd
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.tables import DeadLetter, InboxTable
 from zmesh.messaging.durable.work_queue import ReceivedWork
 from zmesh.messaging.mailboxes.table import Mailboxes
-from zmesh.messaging.protocol.durable.codec import Bookmark, DurableBatch, DurableBatchAck
+from zmesh.messaging.protocol.control_codec import ReassignedReport, SequenceDeclined
+from zmesh.messaging.protocol.durable.codec import MAX_FAILED, Bookmark, DurableBatch, DurableBatchAck
 from zmesh.messaging.protocol.durable.effects import (
     ENDED,
     AckStored,
@@ -123,6 +129,7 @@ class DurableInbox:
         sibling_keys: SiblingKeys,
         on_room: Callable[[], object],
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
+        letter_limit_bytes: int,
         is_ephemeral: bool,
     ) -> None:
         """Load the inbox from the journal, which blocks.
@@ -150,6 +157,8 @@ class DurableInbox:
         self._losses = InboxLosses(runtime, self.spans)
         self._path_order = PathOrder(self.spans, self.machine, runtime.clock)
         self.letter_expiries = LetterExpiries(runtime, self.table)
+        self.letter_limit = LetterLimit(runtime.incidents, letter_limit_bytes, self._pause_or_resume)
+        self.stale_letters = StaleLetterChecks(runtime, locator, acks)
         # The progress goes to the senders that keep copies: it tells them of attempts, and of ended messages.
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
         # On an ephemeral machine, the reporter has the senders keep copies of the dead letters.
@@ -186,6 +195,8 @@ class DurableInbox:
         self._restored = []
         for _, stored, failure in self._restored_letters:
             self.letter_expiries.add(stored, [stored.message_id])
+            self.letter_limit.add(stored, failure, stored.payload_bytes)
+            self.stale_letters.add(stored, [stored.first])
             if self.reporter is not None:
                 self.reporter.add(stored, [stored.first], failure)
         self._restored_letters = []
@@ -221,7 +232,8 @@ class DurableInbox:
         The node has presented the ``certificate`` when it sent the batch.
         """
         self._acks.senders[batch.journal_id] = node_id
-        first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
+        declined = self._decline(node_id, batch, certificate) if self.letter_limit.full_accounts else []
+        first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused, declined)
         self.moved.record_skipped(new_spans)
         for stored in new_spans:
             stored.from_certificate = certificate
@@ -256,6 +268,31 @@ class DurableInbox:
             self.table.store(new_spans, done)
         except JournalError as error:  # The journal is closed, or too many sequences have messages.
             done(None, error)
+
+    def _decline(self, node_id: str, batch: DurableBatch, certificate: bytes) -> list[SequenceKey]:
+        """Tell a sender which sequences it must keep, so that they cannot fill the shared inbox. Returns them."""
+        full_accounts = self.letter_limit.full_accounts
+        declined: dict[SequenceKey, None] = {}
+        is_own = node_id == self._runtime.node_id
+        for stored, _ in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
+            sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
+            # A paused agent's first batch is stored, because only a sequence with messages can release work to others.
+            is_backed_up = stored.to_agent in full_accounts and self._has_unended(sequence)
+            if is_backed_up or (DENIED in full_accounts and self._is_denied(stored, certificate)):
+                declined[sequence] = None
+        for sequence in declined:
+            self._acks.send_control(node_id, SequenceDeclined(sequence.to_agent, sequence.priority))
+        return list(declined)
+
+    def _has_unended(self, sequence: SequenceKey) -> bool:
+        return self.machine.last_ended(sequence) < self.machine.accepted(sequence)
+
+    def _is_denied(self, arrived: StoredSpan, certificate: bytes) -> bool:
+        stored = replace(arrived, from_certificate=certificate)
+        if stored.origin and stored.from_node != self._runtime.node_id and has_proof(stored):
+            check_origin(stored, self._signer, is_from_server=self._locator.may_serve(stored.from_node))
+        _, decision = self._policy.check_stored(received_span(stored, self._runtime.clock(), self._runtime), stored)
+        return decision is False
 
     def is_storing_for(self, agent_id: int) -> bool:
         """Whether messages for an agent have arrived, and wait for their commit."""
@@ -339,7 +376,9 @@ class DurableInbox:
         prefix, decision = self._policy.check(effect.span)
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
         must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
-        if self._locator.is_pattern_mismatch(stored):
+        if stored.to_agent in self.letter_limit.full_accounts:  # The preceding effect has reached the limit.
+            self._runtime.loop.call_soon(self._requeue, effect.span)
+        elif self._locator.is_pattern_mismatch(stored):
             self._runtime.tasks.spawn(self._move_to_outbox(effect.span))
         elif (stored.target or stored.pin) and self._locator.is_address_mismatch(stored):
             self._runtime.loop.call_soon(self._withhold, effect.span, prefix, decision)
@@ -351,6 +390,11 @@ class DurableInbox:
             self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, prefix, stored))
         else:
             self._dispatch(DispatchedSpan(effect.span, prefix.last, stored, effect.attempt, counted=NONE_COUNTED))
+
+    def _requeue(self, span: ReceivedSpan) -> None:
+        """Take back a delivery that has not reached its handler."""
+        self.machine.shorten(span, span.first - 1)
+        self._apply(self.machine.advance(self._runtime.clock(), []))
 
     def _withhold(self, span: ReceivedSpan, prefix: ReceivedSpan, decision: bool | None) -> None:
         """Keep messages from an agent that does not match their address. They wait a little, and then move on."""
@@ -623,6 +667,12 @@ class DurableInbox:
 
     def _track_dead_letters(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts) -> None:
         self.letter_expiries.add(stored, self.spans.ids_of(span))
+        if stored.payloads is None:  # Only the size of the whole row is known.
+            payload_bytes = stored.payload_bytes * span.length // len(stored.senders)
+        else:
+            payload_bytes = sum(map(len, stored.payloads[span.first - stored.first : 1 + span.last - stored.first]))
+        self.letter_limit.add(stored, failure, payload_bytes, span.length)
+        self.stale_letters.add(stored, range(span.first, span.last + 1))
         if self.reporter is not None:
             self.reporter.add(stored, range(span.first, span.last + 1), failure)
 
@@ -669,13 +719,19 @@ class DurableInbox:
         """
         if self.reporter is not None:
             failed = self.reporter.unresolved_numbers(sequence)
+            uncopied = sorted(self.reporter.uncopied_numbers(sequence))
         else:
             failed = set(self._progress.unsafe_letters(sequence))
+            uncopied = sorted(failed)
         stored_up_to = self.machine.last(sequence)
         waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
         ended_up_to = min(waiting, default=stored_up_to + 1) - 1
+        if len(uncopied) > MAX_FAILED:
+            # The sender must keep the messages that the bookmark has no room to name.
+            ended_up_to = min(ended_up_to, uncopied[MAX_FAILED] - 1)
+            del uncopied[MAX_FAILED:]
         producer_id = self.table.history_of(*sequence).known_at(ended_up_to)
-        return Bookmark(*sequence, self._runtime.node_id, stored_up_to, ended_up_to, sorted(failed), producer_id)
+        return Bookmark(*sequence, self._runtime.node_id, stored_up_to, ended_up_to, uncopied, producer_id)
 
     def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
         """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""
@@ -687,7 +743,7 @@ class DurableInbox:
         if due is not None and due <= now:
             self._apply(self.machine.handle_timeout(now))
         self.work.handle_timeout(now)
-        due = self._dispatcher.handle_timeout(now)
+        due = min(self._dispatcher.handle_timeout(now), self.stale_letters.handle_timeout(now))
         if self.reporter is not None:
             due = min(due, self.reporter.handle_timeout(now))
         if now >= self._forget_at:
@@ -773,12 +829,33 @@ class DurableInbox:
 
     async def dead_letter_unsent(self, message: StoredSpan, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
-        failure = FailedAttempts(text, message.timestamp_ms, attempts=0)
-        await wait_for_callback(partial(self.table.dead_letter_unsent, message, failure))
+        if DENIED in self.letter_limit.full_accounts:
+            # The publisher cannot wait, because the group's other subscribers would wait too.
+            text = f"{text}; {self.letter_limit.explain(DENIED)}"
+        else:
+            await self.store_unsent(message, FailedAttempts(text, message.timestamp_ms, attempts=0))
+            self._losses.report_dead_letter(message.message_id, message.to_agent, text)
         self._runtime.losses.record_durable(
             LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
         )
-        self._losses.report_dead_letter(message.message_id, message.to_agent, text)
+
+    async def store_unsent(self, message: StoredSpan, failure: FailedAttempts) -> int:
+        """Store a message of this node as a dead letter, and return the letter's number. Raises ``JournalError``."""
+        self.letter_expiries.add(message, [message.message_id])
+        letter: int = await wait_for_callback(partial(self.table.dead_letter_unsent, message, failure))
+        self.letter_limit.add(message, failure, message.payload_bytes)
+        return letter
+
+    def _pause_or_resume(self, agent_id: int) -> None:
+        self.machine.set_paused(agent_id, is_paused=agent_id in self.letter_limit.full_accounts)
+
+    def _forget_letters(self, removed: Iterable[LetterHead]) -> None:
+        """Account for dead letters that have left the table, and resume the agents that have room again."""
+        for _, stored, failure in removed:
+            self.letter_expiries.remove(stored)
+            self.letter_limit.remove(stored, failure)
+            self.stale_letters.remove(stored)
+        self._apply(self.machine.advance(self._runtime.clock(), []))
 
     async def dead_letters(self) -> list[DeadLetter]:
         """All dead letters, the oldest first. Raises ``JournalError``."""
@@ -792,11 +869,18 @@ class DurableInbox:
     async def replay(self, letter_ids: list[int]) -> int:
         """Deliver the dead letters with these ids again, with no attempt counted. Returns how many there were."""
         await self._updates.wait_until_submitted()
-        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letter_ids, done))
+        # The two tasks are adjacent in the journal's queue, so they find the same dead letters.
+        heads: list[LetterHead]
+        found: list[StoredSpan]
+        heads, found = await asyncio.gather(
+            wait_for_callback(partial(self.table.letter_heads, letter_ids)),
+            wait_for_callback(partial(self.table.replay, letter_ids)),
+        )
         now = self._runtime.clock()
         spans = [span for stored in found for span in self._restore(stored, now)]
         self.moved.record([stored.message_id for stored in found], handled_by=NOT_HANDLED)
         self._apply(self.machine.readmit(now, spans))
+        self._forget_letters(head for head in heads if not head.span.node)
         self._refuse_revoked(dict.fromkeys(span.sequence for span in spans))
         return len(found)
 
@@ -808,12 +892,31 @@ class DurableInbox:
     async def purge(self, letter_ids: list[int] | None) -> int:
         """Delete these dead letters, or all. Returns how many there were."""
         await self._updates.wait_until_submitted()
+        # The two tasks are adjacent in the journal's queue, so they find the same dead letters.
+        heads: list[LetterHead]
+        count: int
+        heads, count = await asyncio.gather(
+            wait_for_callback(partial(self.table.letter_heads, letter_ids)),
+            wait_for_callback(partial(self.table.purge, letter_ids)),
+        )
         if self.reporter is not None:
-            chosen = set(letter_ids or ())
-            for listed in await self.written_dead_letters():
-                if letter_ids is None or listed.letter in chosen:
-                    self.reporter.resolve(listed.message.journal_id, key_of_entry(listed.message))
-        return await wait_for_callback(lambda done: self.table.purge(letter_ids, done))
+            for _, stored, _ in heads:
+                self.reporter.resolve(stored.journal_id, key_in_span(stored, stored.first))
+        self._forget_letters(heads)
+        return count
+
+    async def purge_stale(self, node_id: str, report: ReassignedReport) -> None:
+        """Delete the dead letters of the work items that their sender has given to other agents."""
+        with suppress(JournalError):  # They stay listed, which loses nothing.
+            for sequence, numbers in self.stale_letters.receive(node_id, report).items():
+                heads = await self.letters_of(sequence, numbers)
+                await self.purge([head.letter for head in heads])
+                self.moved.record([head.span.message_id for head in heads], handled_by=NOT_HANDLED)
+
+    async def letters_of(self, sequence: SequenceKey, numbers: Container[int]) -> list[LetterHead]:
+        """The dead letters that have these numbers in a sequence. Raises ``JournalError``."""
+        await self._updates.wait_until_submitted()
+        return await wait_for_callback(partial(self.table.letters_of, sequence, numbers))
 
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------
 
@@ -879,7 +982,7 @@ class Deduplicator:
         self._conflicts: dict[SequenceKey, int] = {}
 
     def check(
-        self, node_id: str, batch: DurableBatch, refused: Container[int]
+        self, node_id: str, batch: DurableBatch, refused: Container[int], declined: Container[SequenceKey]
     ) -> tuple[FirstNewNumbers, list[StoredSpan]]:
         """Drop the duplicates and conflicts from a batch, and return ``(first_new_numbers, new_spans)``.
 
@@ -893,6 +996,8 @@ class Deduplicator:
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
             if stored.to_agent in refused:
                 self._acks.add_refused(sequence)
+                continue
+            if sequence in declined:
                 continue
             # ``follows`` is the highest number that this inbox has accepted in the sequence so far.
             stored.follows = self._machine.accepted(sequence)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -32,9 +32,9 @@ from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row
 from zmesh.errors import check
 from zmesh.messaging.durable.headers import REVOKED_HEADER, with_header
 from zmesh.messaging.durable.storage.dead_letters import (
-    MAX_DEAD_LETTERS,
     DeadLetterTable,
     FailedAttempts,
+    LetterHead,
     NewDeadLetter,
 )
 from zmesh.messaging.durable.storage.message_table import (
@@ -52,6 +52,7 @@ from zmesh.messaging.durable.storage.rows import (
     MAX_NUMBER,
     NUMBER_BITS,
     StoredSpan,
+    number_of,
     pack_row,
     part_of,
 )
@@ -306,11 +307,9 @@ class InboxTable(SpanTable):
     Methods with ``done`` return at once, and the journal calls ``done`` after the commit.
     """
 
-    def __init__(
-        self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS, max_sequences: int = MAX_SEQUENCES
-    ) -> None:
+    def __init__(self, journal: MessageJournal, max_sequences: int = MAX_SEQUENCES) -> None:
         super().__init__(journal, "inbox", max_sequences)
-        self._letters = DeadLetterTable(journal, max_dead_letters)
+        self._letters = DeadLetterTable(journal)
         journal.run(self._letters.begin)
         self.last_numbers = LastNumbers[tuple[bytes, int, int]](self._sequences, _INBOX_KEY)
         # ``sequences_of`` builds this index of the first ``_indexed_count`` keys, because few nodes need it.
@@ -441,12 +440,27 @@ class InboxTable(SpanTable):
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._read_dead_letters, done)
 
-    def letter_heads(self, done: Done[list[tuple[int, StoredSpan, FailedAttempts]]]) -> None:
-        """Like ``dead_letters``, but with each letter's number, span and failure."""
-        self.journal.submit(self._read_letter_heads, done)
+    def letter_heads(self, letters: list[int] | None, done: Done[list[LetterHead]]) -> None:
+        """Read the span and the failure of these dead letters, or of all for None."""
+        self.journal.submit(partial(self._read_letter_heads, letters=letters), done)
 
-    def letter_heads_now(self) -> list[tuple[int, StoredSpan, FailedAttempts]]:
-        """Like ``letter_heads``. Blocks."""
+    def letters_of(
+        self, sequence: tuple[bytes, int, int], numbers: Container[int], done: Done[list[LetterHead]]
+    ) -> None:
+        """Like ``letter_heads``, for the dead letters that have these numbers in a sequence."""
+        key = _INBOX_KEY.pack(*sequence)
+
+        def read(connection: sqlite3.Connection) -> list[LetterHead]:
+            if key not in self._sequences.states:
+                return []
+            base = self._sequences.get(key).id << NUMBER_BITS
+            rows = self._letters.rows_between(connection, base, base | MAX_NUMBER)
+            return self._read_letter_heads(connection, [letter for letter, row in rows if number_of(row) in numbers])
+
+        self.journal.submit(read, done)
+
+    def letter_heads_now(self) -> list[LetterHead]:
+        """Like ``letter_heads``, for all dead letters. Blocks."""
         return self.journal.run(self._read_letter_heads)
 
     def store_letter_expiries(self, expiries: Mapping[str, int], done: Done[None]) -> None:
@@ -454,7 +468,7 @@ class InboxTable(SpanTable):
         self.journal.submit(lambda connection: self._letters.store_expiries(connection, expiries), done)
 
     def letters(self, letters: Iterable[int], done: Done[list[StoredSpan]]) -> None:
-        """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
+        """Read these dead letters with their payloads. They are not removed."""
         requested = list(letters)
         self.journal.submit(lambda connection: self._letters.read(connection, requested), done)
 
@@ -542,8 +556,8 @@ class InboxTable(SpanTable):
             connection.execute("DELETE FROM attempts WHERE row = ?", (span.row_of(number),))
             self._letters.add(connection, *letter_row, failure)
 
-    def _read_letter_heads(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
-        heads = self._letters.all(connection)
+    def _read_letter_heads(self, connection: sqlite3.Connection, letters: list[int] | None = None) -> list[LetterHead]:
+        heads = self._letters.heads(connection, letters)
         for _, span, _ in heads:
             span.journal_id = self._journal_id_of(span.row)
         return heads
@@ -551,7 +565,7 @@ class InboxTable(SpanTable):
     def _read_dead_letters(self, connection: sqlite3.Connection) -> list[DeadLetter]:
         return [
             DeadLetter(letter, self._entry(span, failure.attempts), failure.error, failure.failed_ms)
-            for letter, span, failure in self._letters.all(connection)
+            for letter, span, failure in self._letters.heads(connection)
         ]
 
     def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredSpan]:

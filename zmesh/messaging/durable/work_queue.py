@@ -55,6 +55,7 @@ from zmesh.messaging.durable.locator import (
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans
+from zmesh.messaging.durable.stale_letters.log import ReassignmentLog
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 from zmesh.messaging.protocol.durable.codec import (
@@ -231,6 +232,7 @@ class WorkQueue:
         # These spans belong to a ``Reassignment`` that has not ended.
         self._moving: dict[SentSpan, None] = {}
         self._stale_copies = _StaleCopies(locator)
+        self.reassignments = ReassignmentLog(runtime, locator, spans.table.journal, acks)
         self._reclaims = _Reclaims()
         # The receivers of these sequences have lost kept messages, and ``KeptRecovery`` decides what to resend. Each
         # value is the last number that the agent's node has reported, or None.
@@ -312,7 +314,7 @@ class WorkQueue:
             else:
                 for span in self._oldest_not_moving(spans):
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
-                    self.revoke(span, [span])
+                    self.revoke(span, [span], is_reassigned=False)
         for (agent_id, _, pin), spans in self._addresses.pinned.items():
             moves += self._plan_for_pinned(agent_id, pin, spans)
         return self._begin_reassignment(moves)
@@ -568,13 +570,16 @@ class WorkQueue:
 
     # -- after a reassignment ------------------------------------------------------------------------------------------
 
-    def revoke(self, old_span: SentSpan, parts: list[SentSpan]) -> None:
+    def revoke(self, old_span: SentSpan, parts: list[SentSpan], *, is_reassigned: bool = True) -> None:
         """Take parts of a span from its agent, because they are committed for another agent, or no longer wanted."""
         stored = self._spans.stored.get(old_span)
         if stored is None:
             return  # The span has just expired.
         # Look this up first, because ``end_parts`` may delete the span.
         node_with_copy = self._node_with_copy(old_span, stored)
+        if is_reassigned and stored.target and not self.is_unsent(old_span):
+            is_silent = self._addresses.reachability(old_span.to_agent) is Reachability.SILENT
+            self.reassignments.add(old_span.sequence, stored.producer_id, parts, node_with_copy if is_silent else None)
         # Receipts tell a waiting caller how far its messages have got. They must stop following the old numbers.
         revoked_tail = old_span._replace(first=parts[0].first)
         self._shipper.receipts.forget(revoked_tail)

@@ -627,6 +627,34 @@ class AskDeadLetters(NodeQuery, frozen=True, tag=40):
     limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
 
 
+class SequenceDeclined(ControlMessage, frozen=True, tag=53):
+    """Tells a sender that its durable messages to an agent were not stored, because dead letters are at their limit."""
+
+    to_agent: WireAgentId
+    priority: WirePriority
+
+
+MAX_REASSIGNED_RANGES: Final = 512  # This many ranges fit into one record.
+_JournalId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class AskReassigned(ControlMessage, frozen=True, tag=54):
+    """Asks the sender of a sequence which of its work items it has given to other agents."""
+
+    journal_id: _JournalId
+    to_agent: WireAgentId
+    priority: WirePriority
+
+
+class ReassignedReport(ControlMessage, frozen=True, tag=55):
+    """Answers ``AskReassigned``, and is repeated after a change. Each range is (producer id, first, last number)."""
+
+    journal_id: _JournalId
+    to_agent: WireAgentId
+    priority: WirePriority
+    ranges: Annotated[list[tuple[WireNumber, WireNumber, WireNumber]], Meta(max_length=MAX_REASSIGNED_RANGES)]
+
+
 # -- shutdown ----------------------------------------------------------------------------------------------------------
 
 

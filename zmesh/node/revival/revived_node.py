@@ -29,7 +29,7 @@ FORWARDED: Final = frozenset(
         *get_args(Cause),
         IncidentKind.CAUSAL_WRITE_LOST,
         IncidentKind.DEAD_LETTER,
-        IncidentKind.DEAD_LETTER_DROPPED,
+        IncidentKind.DEAD_LETTERS_FULL,
         IncidentKind.DISK_SET_BACK,
         IncidentKind.INTERNAL_ERROR,
     }

@@ -133,7 +133,7 @@ class KeptRecovery:
         is_agent_back = self._locator.home_of(to_agent) is not None
         if is_agent_back and self._kept.is_progress_unknown(sequence):
             keys = list(self._kept.unfinished(sequence))
-            # No attempt is known to have failed. With 0 attempts, these letters cannot push out others.
+            # No attempt is known to have failed.
             await self._letter_copies.make_dead_letters(
                 old_node, keys, UNKNOWN_OUTCOME_ERROR.format(old_node), attempts=0
             )

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
@@ -24,7 +23,7 @@ from zmesh.messaging.durable.acks import LETTERS_PER_ACK
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.protocol.durable.codec import LetterKey, LetterReport, LetterState
 from zmesh.messaging.runtime import NodeRuntime
@@ -89,8 +88,7 @@ class LetterCopies:
     async def make_dead_letters(self, node_id: str, keys: list[LetterKey], error: str, *, attempts: int) -> None:
         """Make dead letters of kept messages whose node cannot report on them. Raises ``JournalError``.
 
-        ``attempts`` is the number of failed tries to record. Dead letters with 0 attempts may not push out others, so
-        if the table is full, their messages stay in the outbox.
+        ``attempts`` is the number of failed tries to record.
         """
         count = 0
         for start in range(0, len(keys), LETTERS_PER_ACK):
@@ -108,7 +106,7 @@ class LetterCopies:
     async def _load(self) -> None:
         """Find the copies in the journal, once. A copy is a dead letter that names the node of its original."""
         if not self._is_loaded:
-            for letter, span, _ in await wait_for_callback(self._table.letter_heads):
+            for letter, span, _ in await wait_for_callback(partial(self._table.letter_heads, None)):
                 if span.node:
                     self._copies[key_in_span(span, span.first)] = LetterCopy(letter, span.node)
             self._is_loaded = True
@@ -117,9 +115,9 @@ class LetterCopies:
         """Store or delete a copy as a report says, and return the answer for the receiver."""
         key = report.key
         copy = self._copies.get(key)
-        if report.state is LetterState.RESOLVED or key in self._resolved:
+        if report.state is LetterState.RESOLVED or self._resolved.has(node_id, key):
             if copy is not None and copy.node_id == node_id:
-                await wait_for_callback(partial(self._table.purge, [copy.letter]))
+                await self._inbox.purge([copy.letter])
                 self._forget(key)
             return LetterState.RESOLVED
         copy = copy or await self._store(node_id, report)
@@ -131,7 +129,7 @@ class LetterCopies:
         return LetterState.COPIED
 
     async def _store(self, node_id: str, report: LetterReport) -> LetterCopy | None:
-        """Copy a message from the outbox to the dead letters. Returns None if it is gone, or there is no room."""
+        """Copy a message from the outbox to the dead letters. Returns None if it is gone."""
         message = await self._outbox.kept.read(node_id, report.key)
         if message is None:
             return None
@@ -141,14 +139,9 @@ class LetterCopies:
         # A replay starts afresh: without earlier attempts, and without the suspicion of having crashed a node.
         message.earlier_attempts = 0
         message.is_poison_candidate = False
-        self._inbox.letter_expiries.add(message, [message.message_id])
         failure = FailedAttempts(report.error, self._runtime.wall_ms(), report.attempts)
-        letter: int = await wait_for_callback(partial(self._table.dead_letter_unsent, message, failure))
-        if not letter:  # The table has no room for dead letters with 0 attempts, and has reported that.
-            return None
+        letter = await self._inbox.store_unsent(message, failure)
         copy = self._copies[report.key] = LetterCopy(letter, node_id)
-        if len(self._copies) > MAX_DEAD_LETTERS:  # The table has dropped the oldest.
-            self._forget(next(iter(self._copies)))
         return copy
 
     def _forget(self, key: LetterKey) -> None:
@@ -188,7 +181,8 @@ class LetterCopies:
         self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=machine, reason=reason)
 
     def _send(self, node_id: str, answers: list[LetterReport]) -> None:
-        self._outbox.acks.send_letters(node_id, self._table.journal.journal_id, answers)
+        if answers:
+            self._outbox.acks.send_letters(node_id, self._table.journal.journal_id, answers)
 
 
 class _OriginalHolders:
@@ -237,30 +231,30 @@ class _OriginalHolders:
 
 
 class _ResolvedCopies:
-    """The latest copies that were replayed or purged. Their originals must be deleted, and never copied again."""
+    """The copies that were replayed or purged. Their originals must be deleted, and never copied again."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._node_of_original: BoundedTable[LetterKey, str] = BoundedTable(MAX_DEAD_LETTERS)
-        self._nodes_to_notify: dict[str, None] = {}
+        # Each node's keys stay until the registry has forgotten that node.
+        self._keys_by_node: dict[str, dict[LetterKey, None]] = {}
+        self._unreported: dict[str, list[LetterKey]] = {}
 
-    def __contains__(self, key: LetterKey) -> bool:
-        return key in self._node_of_original
+    def has(self, node_id: str, key: LetterKey) -> bool:
+        return key in self._keys_by_node.get(node_id, ())
 
     def add(self, key: LetterKey, node_id: str) -> None:
-        self._node_of_original.put(key, node_id)
-        self._nodes_to_notify[node_id] = None
+        self._keys_by_node.setdefault(node_id, {})[key] = None
+        self._unreported.setdefault(node_id, []).append(key)
 
     def pop_due_reports(self) -> Iterator[tuple[str, list[LetterReport]]]:
         """Yield (node, reports) for each node that can be notified now. The others wait, unless they are forgotten."""
-        for node_id in list(self._nodes_to_notify):
+        for node_id in list(self._keys_by_node):
             if node_id not in self._registry.table.nodes:
-                del self._nodes_to_notify[node_id]
+                del self._keys_by_node[node_id]
+                self._unreported.pop(node_id, None)
             # The incarnation is 0 while the registry knows no process of the node.
             elif self._registry.incarnation_of(node_id) and self._registry.is_alive(node_id):
-                del self._nodes_to_notify[node_id]
-                keys = (key for key, holder in self._node_of_original.items() if holder == node_id)
-                yield node_id, [LetterReport(key, LetterState.RESOLVED) for key in keys]
+                yield node_id, [LetterReport(key, LetterState.RESOLVED) for key in self._unreported.pop(node_id, ())]
 
 
 def _without_copy(report: LetterReport) -> LetterReport:

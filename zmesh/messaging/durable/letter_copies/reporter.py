@@ -16,7 +16,7 @@ from typing import Final
 from zmesh.messaging.durable.acks import LETTERS_PER_ACK, DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
-from zmesh.messaging.durable.storage.dead_letters import MAX_DEAD_LETTERS, FailedAttempts
+from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.codec import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
 from zmesh.messaging.protocol.durable.effects import SequenceKey
@@ -60,11 +60,6 @@ class LetterSender:
             self.copied.add(answer.key)
         self.unanswered.pop(answer.key, None)
 
-    def forget_excess(self) -> None:
-        """Forget the oldest letters, for which the journal has no room either."""
-        while len(self.unresolved) > MAX_DEAD_LETTERS:
-            self._forget(next(iter(self.unresolved)))
-
     def _forget(self, key: LetterKey) -> None:
         self.unresolved.pop(key, None)
         self.copied.discard(key)
@@ -99,7 +94,6 @@ class LetterReporter:
             report = LetterReport(key, LetterState.FAILED, failure.error[:MAX_ERROR_CHARS], failure.attempts)
             sender.unresolved[key] = sender.unanswered[key] = report
             self._progress.await_copy(_sequence_of(stored.journal_id, key), key.number)
-        sender.forget_excess()
         self._runtime.loop.call_soon(self._send, stored.journal_id, sender)
 
     def resolve(self, journal_id: bytes, key: LetterKey) -> None:
@@ -118,10 +112,19 @@ class LetterReporter:
         return is_kept or key in sender.copied
 
     def unresolved_numbers(self, sequence: SequenceKey) -> set[int]:
+        """The numbers of a sequence's dead letters, and of the replayed ones that have not ended."""
         sender = self._senders.get(sequence.journal_id)
         if sender is None:
             return set()
         return {key.number for key in sender.unresolved if _sequence_of(sequence.journal_id, key) == sequence}
+
+    def uncopied_numbers(self, sequence: SequenceKey) -> set[int]:
+        """Those of the ``unresolved_numbers`` that the sender has not copied."""
+        sender = self._senders.get(sequence.journal_id)
+        if sender is None:
+            return set()
+        uncopied = (key for key in sender.unresolved if key not in sender.copied)
+        return {key.number for key in uncopied if _sequence_of(sequence.journal_id, key) == sequence}
 
     def receive(self, node_id: str, journal_id: bytes, answers: Iterable[LetterReport]) -> set[LetterKey]:
         """Process a sender's answers. Returns the dead letters to delete, because their copies were resolved."""

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from zmesh.base.sqlite.files import JournalLoss, keep_damaged
+from zmesh.base.sqlite.files import keep_damaged
 from zmesh.messaging.durable.storage.message_table import (
     MessageJournal,
 )
@@ -26,8 +26,6 @@ from zmesh.messaging.durable.storage.rows import (
     unpack_row,
 )
 
-MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
-MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
 # A handler's error has the same limit on the wire.
 MAX_ERROR_CHARACTERS: Final = 4096
 # The column ``failure`` begins with the letter, the row, the time and the attempts. The error and a CRC-32 follow.
@@ -35,7 +33,7 @@ _FAILURE: Final = struct.Struct("<QQqI")
 
 
 class FailedAttempts(NamedTuple):
-    """The reason why a message is a dead letter. ``failed_ms`` is in ms since 1970."""
+    """The reason why a message is a dead letter. ``failed_ms`` is in ms since 1970. A denied one has 0 attempts."""
 
     error: str
     failed_ms: int
@@ -54,15 +52,20 @@ class NewDeadLetter(NamedTuple):
     more: int = 0
 
 
+class LetterHead(NamedTuple):
+    """A dead letter without its payload."""
+
+    letter: int
+    span: StoredSpan
+    failure: FailedAttempts
+
+
 class DeadLetterTable:
     """The table of dead letters. Its methods are called in tasks of the journal's thread."""
 
-    def __init__(self, journal: MessageJournal, limit: int = MAX_DEAD_LETTERS) -> None:
+    def __init__(self, journal: MessageJournal) -> None:
         self.journal = journal
-        self._limit = limit
         self._last_letter = 0
-        # Caches the number of letters and their total size.
-        self._cached_totals: tuple[int, int] | None = None
 
     def begin(self, connection: sqlite3.Connection) -> None:
         """Read the last number, so that none is used twice while the journal is open. Call this first."""
@@ -72,57 +75,13 @@ class DeadLetterTable:
     def add(
         self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
     ) -> int:
-        """Store a message as a dead letter, and return the letter's number. Beyond the limit, the oldest is deleted.
-
-        ``row`` is the row number that the message has in the inbox.
-
-        A failure with 0 attempts means that the message was refused. If there is no room, such a message is dropped,
-        and 0 is returned. Otherwise an unauthorized sender could fill the disk, or push out other dead letters. A
-        revoked machine can send no more, and may only have lost its disk, so its messages exceed the limit instead.
-        """
-        was_refused = not failure.attempts
-        if was_refused and failure.revoked_ms is None:
-            has_room = self._reserve_room(connection, len(payload))
-            if not has_room:
-                detail = (
-                    "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
-                    "letters"
-                )
-                self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
-                return 0
-        else:
-            self._cached_totals = None
-
+        """Store a message as a dead letter, and return the letter's number. ``row`` is its row in the inbox."""
         self._last_letter += 1
         packed = _pack_failure(self._last_letter, row, failure)
         connection.execute(
             "INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last_letter, row, head, payload, packed)
         )
-        if not was_refused:
-            self._drop_oldest_beyond_limit(connection)
         return self._last_letter
-
-    def _drop_oldest_beyond_limit(self, connection: sqlite3.Connection) -> None:
-        """Make room for one letter, and no more, because those of a revoked machine may exceed the limit."""
-        dropped = connection.execute(
-            "DELETE FROM dead_letters WHERE letter = (SELECT min(letter) FROM dead_letters) AND letter <= "
-            "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
-            (self._limit,),
-        ).rowcount
-        if dropped:
-            detail = (
-                f"the dead-letter queue exceeded {self._limit:,} messages, so the oldest were deleted: replay or "
-                "purge dead letters"
-            )
-            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
-
-    def _reserve_room(self, connection: sqlite3.Connection, size: int) -> bool:
-        """Return whether a refused message of ``size`` bytes fits. If it does, add it to the cached totals."""
-        query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
-        count, taken = self._cached_totals or connection.execute(query).fetchone()
-        has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
-        self._cached_totals = (count + 1, taken + size) if has_room else (count, taken)
-        return has_room
 
     def is_unsent(self, connection: sqlite3.Connection, letter: int) -> bool:
         """Whether a letter is an outgoing message of this node. Only such a letter names the receiver's node."""
@@ -130,18 +89,27 @@ class DeadLetterTable:
         span = None if found is None else unpack_head(*found)
         return span is not None and bool(span.node)
 
-    def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
-        """Return (letter, message, failure) tuples, oldest first, without payloads. Damaged rows are set aside."""
+    def heads(self, connection: sqlite3.Connection, letters: Iterable[int] | None = None) -> list[LetterHead]:
+        """Read these dead letters, or all of them from the oldest on. Damaged rows are set aside."""
+        if letters is None:
+            rows = connection.execute("SELECT letter, row, head, failure FROM dead_letters ORDER BY letter").fetchall()
+        else:
+            query = "SELECT letter, row, head, failure FROM dead_letters WHERE letter = ?"
+            rows = [row for letter in dict.fromkeys(letters) for row in connection.execute(query, (letter,)).fetchall()]
         found = []
-        query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
-        for letter, row, head, packed_failure in connection.execute(query).fetchall():
+        for letter, row, head, packed_failure in rows:
             span = unpack_head(row, head)
             failure = _unpack_failure(letter, row, packed_failure)
             if span is None or failure is None:
                 self._set_aside(connection, letter)
             else:
-                found.append((letter, span, failure))
+                found.append(LetterHead(letter, span, failure))
         return found
+
+    def rows_between(self, connection: sqlite3.Connection, first_row: int, last_row: int) -> list[tuple[int, int]]:
+        """Return (letter, row) for the dead letters that had one of these rows in the inbox."""
+        query = "SELECT letter, row FROM dead_letters WHERE row BETWEEN ? AND ?"
+        return connection.execute(query, (first_row, last_row)).fetchall()
 
     def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredSpan]:
         """The messages of these letters with their payloads. Missing and damaged ones are left out."""
@@ -152,7 +120,7 @@ class DeadLetterTable:
 
     def store_expiries(self, connection: sqlite3.Connection, expiries: Mapping[str, int]) -> None:
         """Update the expiry times of dead letters. ``expiries`` maps message ids to their new ``expires_ms``."""
-        for letter, listed, _ in self.all(connection):
+        for letter, listed, _ in self.heads(connection):
             if listed.expires_ms and listed.message_id in expiries:
                 for span in self.read(connection, [letter]):
                     span.expires_ms = expiries[span.message_id]
@@ -163,7 +131,6 @@ class DeadLetterTable:
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its (row number, head, payload), or None if the letter is missing or damaged."""
         query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
-        self._cached_totals = None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
             if unpack_row(row, head, payload) is None or _unpack_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
@@ -174,7 +141,6 @@ class DeadLetterTable:
 
     def purge(self, connection: sqlite3.Connection, letters: Iterable[int] | None) -> int:
         """Delete these letters, or all for None. Returns the number of deleted ones."""
-        self._cached_totals = None
         if letters is None:
             return connection.execute("DELETE FROM dead_letters").rowcount
         parameters = ((letter,) for letter in letters)

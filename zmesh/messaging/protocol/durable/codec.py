@@ -242,6 +242,9 @@ class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
 
 
+MAX_FAILED: Final = 10_000  # A bookmark names at most this many dead letters.
+
+
 class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How far the node ``node_id`` has come in one sequence of a sender's journal."""
 
@@ -251,8 +254,8 @@ class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     node_id: WireNodeName
     stored: WireNumber = 0  # The node has stored the messages up to this number.
     ended: WireNumber = 0  # All messages up to this number have ended.
-    # These are the numbers of the messages that became dead letters. A journal keeps no more than this many.
-    failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
+    # These are the numbers of the messages that became dead letters, of which the sender has no copy yet.
+    failed: Annotated[list[WireNumber], Meta(max_length=MAX_FAILED)] = []
     # This process of the sender has numbered the message ``ended``.
     producer_id: WireNumber = 0
 

@@ -177,11 +177,12 @@ class InboundSequence:
 class ReceivingAgent:
     """The delivery state of one agent: its concurrency limit, and a queue of message sequences for each priority."""
 
-    __slots__ = ("_by_priority", "_queues", "running", "slots")
+    __slots__ = ("_by_priority", "_queues", "is_paused", "running", "slots")
 
     def __init__(self) -> None:
         self.slots = 0  # The agent may have this many deliveries at a time. With 0, it has no handler here.
         self.running = 0
+        self.is_paused = False  # The agent's dead letters have reached their limit.
         self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
         # These are the same queues, highest priority first.
         self._queues: list[OrderedDict[InboundSequence, None]] = []
@@ -199,7 +200,7 @@ class ReceivingAgent:
 
     def pop_ready_sequence(self) -> InboundSequence | None:
         """Pop the next sequence, highest priority first. Returns None if no sequence waits, or the agent is busy."""
-        if self.running >= self.slots:
+        if self.running >= self.slots or self.is_paused:
             return None
         for queue in self._queues:
             if queue:
@@ -457,6 +458,12 @@ class DurableReceiver:
         found.slots = slots
         self._agents_to_check[found] = None
         return self.advance(now, [])
+
+    def set_paused(self, agent: int, *, is_paused: bool) -> None:
+        """Stop or resume the deliveries to an agent, from the next ``advance`` on. Running handlers continue."""
+        found = self._agent(agent)
+        found.is_paused = is_paused
+        self._agents_to_check[found] = None
 
     def handled(
         self,
@@ -765,7 +772,9 @@ class DurableReceiver:
                 sequence.queue.pop(sequence, None)
         self.sequences = busy
         used = {key.to_agent for key in busy}
-        self._agents = {number: agent for number, agent in self._agents.items() if agent.slots or number in used}
+        self._agents = {
+            number: agent for number, agent in self._agents.items() if agent.slots or agent.is_paused or number in used
+        }
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -807,8 +816,9 @@ class DurableReceiver:
     def blocked_after(self, now: float, key: SequenceKey, for_s: float) -> int | None:
         """Return the message number after which a sequence is blocked, or None if it is not blocked.
 
-        A sequence is blocked in two cases:
+        A sequence is blocked in three cases:
 
+        - Its agent is paused.
         - Its next retry is at least ``for_s`` seconds away.
         - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
         """
@@ -818,7 +828,7 @@ class DurableReceiver:
         head = sequence.head()
         if head is None:
             return None
-        if sequence in self._isolation.blocked:
+        if sequence in self._isolation.blocked or sequence.agent.is_paused:
             return head.span.first - 1
         return head.span.last if sequence.retry_at is not None and sequence.retry_at >= now + for_s else None
 

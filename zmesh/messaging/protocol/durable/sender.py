@@ -75,6 +75,7 @@ class OutboundSequence:
 
     __slots__ = (
         "expired_count",
+        "is_declined",
         "is_paused",
         "last_node",
         "max_sent",
@@ -98,6 +99,8 @@ class OutboundSequence:
         # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
         # because a rollback of its disk has made it use some numbers twice.
         self.is_paused = False
+        # If true, the receiver takes no messages of the sequence for now, so they must not occupy its window.
+        self.is_declined = False
         # No higher number was ever sent, so a node may not acknowledge one.
         self.max_sent = 0
         self.last_node: ReceivingNode | None = None
@@ -305,7 +308,7 @@ class DurableSender:
             if sequence.last_node is not None:
                 # Try sending to this node again: an acknowledgement may have made room for more messages.
                 nodes[sequence.last_node] = None
-            location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
+            location = None if sequence.is_paused or sequence.is_declined else self._locations.get(sequence.to_agent)
             # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
             has_moved = sequence.last_node is not None and sequence.last_node.node_id != location
             if location is None or (has_moved and sequence.unacked):
@@ -406,6 +409,23 @@ class DurableSender:
             *_forget_effects(expired, RemovalCause.EXPIRED),
             *self.advance(now, (sequence,)),
         )
+
+    def declined(self, now: float, node_id: str, to_agent: int, priority: int) -> tuple[SenderEffect, ...]:
+        """Requeue the messages that a node has not acknowledged, and send none of them until ``offer_again``."""
+        sequence = self._sequence_for_answer(node_id, to_agent, priority, last=0)
+        if sequence is None:
+            return ()
+        sequence.is_declined = True
+        expired = self._requeue_unacked(sequence, now)
+        return (*_forget_effects(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+
+    def offer_again(self, now: float, to_agent: int, priority: int) -> tuple[SenderEffect, ...]:
+        """Resume sending a sequence that was declined."""
+        sequence = self.sequences.get((to_agent, priority))
+        if sequence is None:
+            return ()
+        sequence.is_declined = False
+        return self.advance(now, (sequence,))
 
     def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
         """Resend the unacknowledged messages to a node whose session has ended. They may not have arrived."""
