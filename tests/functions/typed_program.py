@@ -146,4 +146,72 @@ async def with_actors(network: zmesh.AgentNetwork, client: zmesh.AsyncClient, me
     assert_type(mesh.remote(Chat.name, key="k")(), str)
     mesh.remote("Chat.count", key="k")()
     mesh.remote(Chat.say, key="k")(1)  # type: ignore[arg-type]  # a number
-    mesh.remote(Chat.count)()  # type: ignore[call-arg]  # no key
+
+
+class Embedder:
+    @zmesh.function(concurrency=1)
+    def embed(self, text: str) -> list[int]:
+        return [len(text)]
+
+    @zmesh.function
+    def size(self) -> int:
+        return 0
+
+    @zmesh.function(durable=True)
+    async def train(self, context: zmesh.Context, rounds: int = 1) -> float:
+        return 0.0
+
+    @zmesh.function
+    def save(self, context: zmesh.Context) -> str:
+        return ""
+
+    @zmesh.function
+    async def describe(self, value: object, width: int) -> str:
+        return ""
+
+    @zmesh.function
+    def tokens(self, text: str) -> Iterator[str]:
+        yield text
+
+    @zmesh.function
+    async def follow(self, context: zmesh.Context, text: str) -> AsyncIterator[bytes]:
+        yield b""
+
+    @zmesh.function
+    def label(self, scores: dict[str, Any]) -> str:
+        return ""
+
+    @staticmethod
+    @zmesh.function
+    def clean(text: str) -> str:
+        return text
+
+
+def combine(first: int = 0, **others: int) -> int:
+    return first
+
+
+async def with_methods(network: zmesh.AgentNetwork, client: zmesh.AsyncClient, mesh: zmesh.BlockingClient) -> None:
+    assert_type(mesh.remote(Embedder.embed)("the sea and the sky"), list[int])
+    assert_type(mesh.remote(Embedder.embed, timeout_s=1)(text="a"), list[int])
+    assert_type(mesh.remote(Embedder.size)(), int)
+    assert_type(mesh.remote(Embedder.train).spawn(rounds=2).result(), float)
+    assert_type(mesh.remote(Embedder.save)(), str)
+    assert_type(mesh.remote(Embedder.describe)(1, 2), str)
+    assert_type(next(mesh.remote(Embedder.tokens)("a")), str)
+    assert_type(next(mesh.remote(Embedder.follow)("a")), bytes)
+    mesh.remote(Embedder.label)({"a": 1})
+    assert_type(await network.remote(Embedder.embed).all("a"), dict[str, list[int] | Exception])
+    assert_type(await network.remote(Embedder.train)(), float)
+    assert_type(await client.remote(Embedder.describe)("a", width=2), str)
+    assert_type(await anext(client.remote(Embedder.follow)("a")), bytes)
+    await network.remote(Embedder.label)({"a": 1})
+    # These have no ``self``, and keep their first parameter.
+    assert_type(mesh.remote(Embedder().embed)("a"), list[int])
+    assert_type(mesh.remote(Embedder.clean)("a"), str)
+    assert_type(mesh.remote(combine)(1, second=2), int)
+    mesh.remote(Embedder.embed)(1)  # type: ignore[arg-type]  # a number
+    mesh.remote(Embedder.embed)()  # type: ignore[call-arg]  # no text
+    mesh.remote(Embedder.size)(Embedder())  # type: ignore[call-arg]  # an instance
+    await network.remote(Embedder.train)("2")  # type: ignore[arg-type]  # a text
+    await client.remote(Embedder.describe)(1, "2")  # type: ignore[arg-type]  # a text

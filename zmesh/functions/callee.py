@@ -291,3 +291,22 @@ class MethodTakesAnything(Protocol[P, R_co]):
     def __call__(self, instance: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
     @overload
     def __call__(self, instance: Any, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
+
+
+# Without a ``key``, only the name ``self`` tells a method from a function, as in ``is_unbound``. These protocols demand
+# that name, so their own instance needs another one.
+
+
+class UnboundMethod(Protocol[P, R_co]):
+    """For type checkers: a method that was taken from its class. ``P`` has its parameters without ``self``."""
+
+    def __call__(_, self: Any, *args: P.args, **kwargs: P.kwargs) -> R_co: ...  # noqa: N805 -- see above
+
+
+class UnboundMethodTakesAnything(Protocol[P, R_co]):
+    """For type checkers: an ``UnboundMethod`` whose parameter after ``self`` is ``object`` or ``Any``."""
+
+    @overload
+    def __call__(_, self: Any, *args: P.args, **kwargs: P.kwargs) -> R_co: ...  # noqa: N805 -- see above
+    @overload
+    def __call__(self, instance: Any, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING
 from zmesh.base.lazy import GenericReference, forward_reference
 
 if TYPE_CHECKING:
-    from zmesh.functions.callee import CallOptions, ContextT, MethodTakesAnything, TakesAnything, Target
+    from zmesh.functions.callee import (
+        CallOptions,
+        ContextT,
+        MethodTakesAnything,
+        TakesAnything,
+        Target,
+        UnboundMethod,
+        UnboundMethodTakesAnything,
+    )
     from zmesh.functions.jobs.handle import Jobs
     from zmesh.functions.middleware import CallInfo, Middleware
     from zmesh.functions.remote import NamedRemote, Remote, RemoteStream
@@ -28,4 +36,6 @@ else:
     Target = forward_reference("Target", "zmesh.functions.callee")
     TakesAnything = GenericReference("TakesAnything", "zmesh.functions.callee")
     MethodTakesAnything = GenericReference("MethodTakesAnything", "zmesh.functions.callee")
+    UnboundMethod = GenericReference("UnboundMethod", "zmesh.functions.callee")
+    UnboundMethodTakesAnything = GenericReference("UnboundMethodTakesAnything", "zmesh.functions.callee")
     Middleware = forward_reference("Middleware", "zmesh.functions.middleware")

@@ -16,6 +16,8 @@ from zmesh.node.function_types import (
     RemoteStream,
     TakesAnything,
     Target,
+    UnboundMethod,
+    UnboundMethodTakesAnything,
 )
 
 P = ParamSpec("P")
@@ -25,13 +27,13 @@ R = TypeVar("R")
 class RemoteFactory(ABC):
     """A base class that provides ``remote`` with its type hints. A subclass implements ``_remote_for``.
 
-    The overloads give the returned proxy the signature of its function, without the ``Context`` parameter.
+    The overloads give the returned proxy the signature of its function, without ``self`` and the ``Context``.
     """
 
-    # A type checker takes the first overload that matches. The overloads come in three groups: for a name or a
-    # description, for a method of an actor (with ``key``), and for a function.
+    # A type checker takes the first overload that matches. The overloads come in four groups: for a name or a
+    # description, for a method of an actor (with ``key``), for a method of another class, and for a function.
     #
-    # The last two groups begin with callables whose first parameter accepts anything, because a type checker would
+    # The last three groups begin with callables whose first parameter accepts anything, because a type checker would
     # otherwise mistake that parameter for a ``Context``. Callables with a ``Context`` follow, and then all others. Each
     # of these cases has a variant for streams, for coroutines and for plain results.
     #
@@ -107,6 +109,50 @@ class RemoteFactory(ABC):
     def remote(
         self, function: Callable[Concatenate[Any, P], R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
+
+    # These take a method of any other class.
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: UnboundMethodTakesAnything[P, AsyncIterator[R] | Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: UnboundMethodTakesAnything[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(self, function: UnboundMethodTakesAnything[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: UnboundMethod[Concatenate[ContextT, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: UnboundMethod[Concatenate[ContextT, P], Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: UnboundMethod[Concatenate[ContextT, P], R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: UnboundMethod[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: UnboundMethod[P, Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: UnboundMethod[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(self, function: UnboundMethod[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
 
     # These take a function.
     @overload
