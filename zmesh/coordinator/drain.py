@@ -49,7 +49,7 @@ class Unfinished(Struct, frozen=True, kw_only=True):
     handlers: int
     """How many handlers are running."""
     queued: int
-    """How many messages are waiting for a handler or a reader."""
+    """How many messages are waiting for a handler or a reader, or to be handed to another worker."""
     unacknowledged: int
     """How many messages and answers reachable nodes have not acknowledged yet."""
     work: int = 0
@@ -101,6 +101,7 @@ class Drainer:
         coordination: Callable[[], Coordination],
         unfinished_work: Callable[[], int],
         rpc: NodeRpc,
+        held_messages: Callable[[], int],
         announce: Callable[[bool], None],
         settling_s: float,
     ) -> None:
@@ -114,6 +115,7 @@ class Drainer:
         self._local = local
         self._coordination = coordination
         self._unfinished_work = unfinished_work
+        self._held_messages = held_messages  # These durable messages have yet to go to other workers.
         self._announce = announce
         self._settling_s = settling_s
         # The node is in maintenance for either of these two reasons, which begin and end independently.
@@ -213,7 +215,7 @@ class Drainer:
         links = self._links.all()
         return Unfinished(
             handlers=sum(mailbox.running for mailbox in mailboxes),
-            queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,
+            queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged + self._held_messages(),
             unacknowledged=sum(link.unacknowledged for link in links if link.is_reachable),
             work=self._unfinished_work(),
         )

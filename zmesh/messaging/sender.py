@@ -412,7 +412,7 @@ class MessageSender:
     async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send a message that survives restarts. This node stores the message until the receiver has stored it.
 
-        A message to a capability goes to another agent with that capability if the chosen one is lost.
+        A message to a capability waits for a worker, and goes to another one if the chosen one is lost.
         """
         self._agents.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, DURABLE_LIMIT)
@@ -440,12 +440,14 @@ class MessageSender:
             await self._durable.handed_over.wait()
         target = ""  # A message without a target can go to no other agent.
         pin = None
-        if isinstance(to, Capability):
-            to_agent = self._router.choose(to, from_agent).agent_id if sealed_for is None else sealed_for
-            target, pin = target_and_pin(to, to_agent, is_sealed=options.is_sealed)
-        else:
+        if not isinstance(to, Capability):
             check_agent_id(to)
             to_agent = to
+        elif sealed_for is None:
+            to_agent, target, pin = self._recipients.address_work(to, from_agent)
+        else:
+            to_agent = sealed_for
+            target, pin = target_and_pin(to, to_agent, is_sealed=True)
         outbox = self._durable.outbox or await self._durable.open_outbox()
         return await outbox.submit(from_agent, to_agent, payload, options, target, pin=pin, given_id=given_id)
 

@@ -106,6 +106,9 @@ class AgentIndex:
         """Whether any agent has this capability, or is in this queue."""
         return name in self._by_capability if isinstance(name, str) else name in self._by_queue
 
+    def capabilities(self) -> list[str]:
+        return sorted(self._by_capability)
+
     def offering(self, capability: str) -> list[tuple[int, str]]:
         """All agents with a capability, whatever their state: (agent id, node id), in order."""
         entries = self._by_capability.get(capability, ())
@@ -177,7 +180,7 @@ class AgentIndex:
         """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
         capable = self._by_capability.get(capability, ())
         if not capable:
-            return f"; capabilities known: {', '.join(sorted(self._by_capability)) or 'none'}"
+            return f"; capabilities known: {', '.join(self.capabilities()) or 'none'}"
         idlers = []
         for agent_id, node_id, healthy, _ in capable[:MAX_NAMED_AGENTS]:
             if healthy:

@@ -86,6 +86,7 @@ SUBJECTS: Final = {
     "topics": "tests.subjects.topics:TopicsSubject",
     "mailboxes": "tests.subjects.mailboxes:MailboxesSubject",
     "durable": "tests.subjects.durable:DurableSubject",
+    "work-queue": "tests.subjects.work_queue:WorkQueueSubject",
     "plumtree": "tests.subjects.plumtree:PlumtreeSubject",
     "replication": "tests.subjects.replication:ReplicationSubject",
     "raft": "tests.subjects.raft:RaftSubject",

@@ -22,7 +22,7 @@ FORBIDDEN = 99  # a sender that the policy refuses
 
 
 def rows_of(batch):
-    return list(spans_of(batch, "a", 5000, lambda node, sender, *_: sender != FORBIDDEN))
+    return list(spans_of(batch, "a", 5000, lambda node, sender, *_: sender != FORBIDDEN, lambda _: 1))
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_options_apply_until_the_next_entry():
 def test_a_peer_can_name_an_origin_but_cannot_mark_a_message_as_replayed(headers, origin, stored_headers):
     span = DurableSpan(9, 1, 15, 3, [7], 1, 1000, 50, "a:f", [b"one"], trace=headers)
     batch = DurableBatch(bytes(16), 77, [DurableBatchOptions(0, 77, 3, origin=origin)], [span])
-    ((stored, _),) = spans_of(batch, "a", 5000, lambda *_: True)
+    ((stored, _),) = spans_of(batch, "a", 5000, lambda *_: True, lambda _: 1)
     assert stored.trace == stored_headers
 
 

@@ -13,11 +13,12 @@ travels among the span's trace headers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.headers import PROOF_HEADER, headers_for_handler, headers_from_peer
+from zmesh.messaging.durable.locator import order_key_of
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
@@ -49,7 +50,13 @@ def wire_ids(stored: StoredSpan) -> str | SpanIds:
 
 
 def spans_of(
-    batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
+    batch: DurableBatch,
+    node_id: str,
+    wall_ms: int,
+    may_send: MaySend,
+    concurrency_of: Callable[[int], int],
+    *,
+    is_own: bool = False,
 ) -> Iterator[tuple[StoredSpan, int]]:
     """Divide a batch into spans for storage. Each is yielded with its ``after`` number (see ``DurableSender``).
 
@@ -63,13 +70,22 @@ def spans_of(
     for at, span in enumerate(batch.spans):
         options = options_by_index.get(at, options)
         stored = stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
-        if stored.first == stored.last or _may_share_row(stored, may_send):
+        if stored.first == stored.last:
             yield stored, span.after
+            continue
+        ranges: Iterable[tuple[int, int]]
+        if isinstance(order_key_of(stored), int) and concurrency_of(stored.to_agent) > 1:
+            # The messages of one row are handled in order, so those that may run together need rows of their own.
+            ranges = ((number, number) for number in range(stored.first, stored.last + 1))
+        elif _may_share_row(stored, may_send):
+            yield stored, span.after
+            continue
         else:
-            after = span.after
-            for first, last in _row_ranges(stored, may_send):
-                yield stored.part(first, last, span.payloads), after
-                after = last
+            ranges = _row_ranges(stored, may_send)
+        after = span.after
+        for first, last in ranges:
+            yield stored.part(first, last, span.payloads), after
+            after = last
 
 
 def stored_span(

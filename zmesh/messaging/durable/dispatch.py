@@ -308,12 +308,13 @@ class InboxDispatcher:
         """Return the spans that are waiting in a mailbox, or are on their way to one."""
         return [dispatched for dispatched in (*self._in_flight.values(), *self._to_deliver) if dispatched.is_unstarted]
 
-    def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
-        """Return a sequence's dispatched span if its current message has run, or waited to start, for ``STALLED_S``."""
-        for delivery_id, dispatched in self._in_flight.items():
-            if dispatched.span.sequence == sequence and delivery_id not in self._to_report:
-                return dispatched if now - dispatched.began_at >= STALLED_S else None
-        return None
+    def deliveries_of(self, sequence: SequenceKey) -> list[DispatchedSpan]:
+        """Return a sequence's spans that a mailbox has, except those whose progress the inbox has yet to learn."""
+        return [
+            dispatched
+            for delivery_id, dispatched in self._in_flight.items()
+            if dispatched.span.sequence == sequence and delivery_id not in self._to_report
+        ]
 
     def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
         """Give the handler no message after ``last``."""

@@ -12,7 +12,7 @@ When someone sets the wall clock, the stored times become wrong, so ``StoredExpi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from functools import partial
 from math import inf
 from typing import Final
@@ -106,9 +106,9 @@ class StoredExpiries:
     """Rewrites the expiries in the journal after the wall clock was set."""
 
     def __init__(
-        self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]], letters: LetterExpiries
+        self, runtime: NodeRuntime, spans: list[tuple[SpanTable, Collection[StoredSpan]]], letters: LetterExpiries
     ) -> None:
-        """``spans`` maps each table to a live view of the spans that it has in memory."""
+        """``spans`` has live views of the spans that are in memory, each with its table."""
         self._runtime = runtime
         self._spans = spans
         self._letters = letters
@@ -118,7 +118,7 @@ class StoredExpiries:
 
     def handle_timeout(self, now: float) -> float:
         """Look at the clock while the journal has messages. Returns when to call this again."""
-        if not (self._letters or any(self._spans.values())):
+        if not (self._letters or any(spans for _, spans in self._spans)):
             return inf
         if self._runtime.clock_steps.count() != self._corrected_steps and not self._correcting.locked():
             self._runtime.tasks.spawn(self.correct())
@@ -131,7 +131,7 @@ class StoredExpiries:
             if steps == self._corrected_steps:
                 return
             try:
-                for table, spans in self._spans.items():
+                for table, spans in self._spans:
                     await self._correct_table(table, spans)
                 await self._letters.correct()
             except JournalError:

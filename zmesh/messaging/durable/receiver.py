@@ -40,7 +40,7 @@ from zmesh.messaging.durable.inbox_policy import InboxPolicy
 from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.letter_limit import DENIED, LetterLimit
-from zmesh.messaging.durable.locator import AgentLocator, waiting_id
+from zmesh.messaging.durable.locator import AgentLocator, order_key_of, waiting_id
 from zmesh.messaging.durable.siblings.keys import SiblingKeys
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
 from zmesh.messaging.durable.stale_letters.checks import StaleLetterChecks
@@ -74,7 +74,7 @@ from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.transport.interfaces import BroadcastSigning
 
-SLOTS: Final = 256  # One agent may handle this many sequences at once.
+SLOTS: Final = 256  # One agent may have this many deliveries at once, unless its concurrency is higher.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
 MAX_OVERTAKING: Final = 1000  # ``PathOrder`` remembers this many sequences whose TTLs have ended a wait.
 NOT_HANDLED: Final = 0  # In place of an agent's id, this says that no agent has handled a moved message here.
@@ -103,6 +103,7 @@ def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> Recei
         stored.attempts.get(stored.first, 0) if stored.first == stored.last else 0,
         stored.is_reassignable,
         stored.is_poison_candidate,
+        order_key_of(stored),
     )
 
 
@@ -189,6 +190,7 @@ class DurableInbox:
     def start(self) -> None:
         """Begin to deliver the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
+        self.machine.holds_work = self._locator.is_node_in_maintenance(self._runtime.node_id)
         restored = [part for stored in self._restored for part in self._restore(stored, now)]
         for stored in self._restored:
             self.spans.add_leftover(stored)
@@ -360,6 +362,9 @@ class DurableInbox:
                 self._acks.add_gap(effect)
             else:
                 self._make_dead_letter(effect)
+
+    def _advance(self) -> None:
+        self._apply(self.machine.advance(self._runtime.clock(), []))
 
     # -- delivering to handlers ----------------------------------------------------------------------------------------
 
@@ -553,9 +558,13 @@ class DurableInbox:
         self._refuse_revoked(self.machine.sequences)
 
     def _may_continue(self, dispatched: DispatchedSpan) -> bool:
-        """Whether a handler may get the next message of a span. If not, the rest of the span is refused soon."""
+        """Whether a handler may get the next message of a span. If not, the rest is held, or refused soon."""
         if not self._policy.is_revoked(dispatched.span):
-            return True
+            is_held = self.machine.holds_work and dispatched.span.is_reassignable
+            if is_held and dispatched.is_unstarted:
+                self.work.take_back_unstarted(dispatched)
+                self._runtime.loop.call_soon(self._advance)
+            return not is_held
         # The rest of a span that has started returns to the state machine, and is refused when it is due again.
         if dispatched.is_unstarted:
             self._take_back_and_refuse(dispatched, dispatched.span)
@@ -662,7 +671,7 @@ class DurableInbox:
         sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
         if sender_has_copy:
             if failure is not None:
-                self._progress.add_dead_letter(span)
+                self._progress.add_dead_letter(span, stored.producer_id)
             self._progress.report_ended(span.sequence)
 
     def _track_dead_letters(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts) -> None:
@@ -690,7 +699,17 @@ class DurableInbox:
             self.work.agent_registered(agent_id)
         else:
             self._path_order.changed.set()
-        self._apply(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
+        concurrency = self._locator.concurrency_of(agent_id)
+        slots = max(SLOTS, concurrency) if is_present else 0
+        self._apply(self.machine.serve(self._runtime.clock(), agent_id, slots, concurrency))
+
+    def mesh_changed(self) -> None:
+        """Start no work items while this node is in maintenance. Their senders give them to other agents."""
+        is_in_maintenance = self._locator.is_node_in_maintenance(self._runtime.node_id)
+        if is_in_maintenance != self.machine.holds_work:
+            self._apply(self.machine.hold_work(self._runtime.clock(), is_held=is_in_maintenance))
+        self.work.mesh_changed()
+        self.stale_letters.mesh_changed()
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process what a sender says or asks about its work items."""
@@ -991,8 +1010,11 @@ class Deduplicator:
         first_new_numbers: FirstNewNumbers = []
         new_spans: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
+        locator = self._locator
+        wall_ms = self._runtime.wall_ms()
+        spans = spans_of(batch, node_id, wall_ms, locator.may_send, locator.concurrency_of, is_own=is_own)
         # ``after`` is the number of the message that precedes the span at its sender.
-        for stored, after in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
+        for stored, after in spans:
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
             if stored.to_agent in refused:
                 self._acks.add_refused(sequence)

@@ -20,6 +20,7 @@ Both sides talk through the fields of ``DurableBatchAck``:
     field        sent by    meaning
     attempts     receiver   These items have been tried so many times.
     ended        receiver   All items up to this number need no further attempt.
+    handled      receiver   These items have had this outcome. They may have overtaken earlier ones.
     gone         receiver   These items have ended, or were passed on.
     asked        sender     How far have you got?
     reclaimed    sender     Give back the items that have not started.
@@ -38,6 +39,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from zmesh.base.bounded import BoundedTable
+from zmesh.base.model import Capability
 from zmesh.base.records import Pin
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
@@ -63,6 +65,7 @@ from zmesh.messaging.protocol.durable.codec import (
     AssignmentUpdate,
     Bookmark,
     DurableBatchAck,
+    DurableOutcome,
     SequencePosition,
     SequenceSpan,
 )
@@ -72,6 +75,7 @@ from zmesh.messaging.protocol.durable.effects import (
     OutboxKey,
     ReceivedSpan,
     ReceiverEffect,
+    RemovalCause,
     SentSpan,
     SequenceKey,
     parts_in,
@@ -87,7 +91,7 @@ from zmesh.messaging.runtime import NodeRuntime
 CHECK_S: Final = 0.5
 # At this interval, the sender asks the receiving nodes for their progress.
 POLL_S: Final = 5.0
-MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
+MAX_QUEUE_SPAN: Final = 8  # Spans that may enter a backlog are short, because a whole span goes to one member.
 MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
 SUSPECTED_SPANS: Final = 16  # If a message has killed its node, it is among this many of the oldest unfinished spans.
 # ``_StaleCopies`` has at most this many sequences.
@@ -176,11 +180,12 @@ class _Reclaims:
 class WorkQueue:
     """The sender's side of the work queue: decides which work items go to another agent.
 
-    There are two reasons to reassign work:
+    There are three reasons to reassign work:
 
     - Its agent is lost, or does not match its address any more (``plan_for_lost_agents``).
     - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
+    - Its agent's node is in maintenance, and another agent can take it. The steps are those behind a slow item.
 
     A span is *unsent* at first, then sent, and *assigned* once its agent's node has confirmed that it is stored. An
     unsent span can simply move. Any other may leave a *stale copy* on that node, which must be told to drop it.
@@ -307,6 +312,8 @@ class WorkQueue:
                     # These events are due, so newer ones must not overtake them during the wait.
                     self._claim_substitute_in(target, self._spans.stored[oldest])
                 is_lost = False
+            if isinstance(target, Capability) and (is_lost or reachability is Reachability.ABSENT):
+                self._claim_for_order(self._spans.stored[oldest])
             # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
             end_state = self._locator.end_state_of(target)
             if end_state is None:
@@ -315,9 +322,16 @@ class WorkQueue:
                 for span in self._oldest_not_moving(spans):
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
                     self.revoke(span, [span], is_reassigned=False)
-        for (agent_id, _, pin), spans in self._addresses.pinned.items():
-            moves += self._plan_for_pinned(agent_id, pin, spans)
+        for (agent_id, _, pin), pinned in self._addresses.pinned.items():
+            moves += self._plan_for_pinned(agent_id, pin, pinned)
         return self._begin_reassignment(moves)
+
+    def _claim_for_order(self, stored: StoredSpan) -> None:
+        """Keep a capability's backlog behind an absent agent's work, if a routing key or a lone worker orders them."""
+        if self._workload.work_of(address_of(stored.target)) and self._has_substitute(stored):
+            workers = self._workers_for(stored)
+            if len(workers) == 1 or not may_overtake(stored.target):
+                self._workload.claimed_members.update(workers)
 
     def _plan_for_pinned(self, agent_id: int, pin: Pin, spans: Collection[SentSpan]) -> list[Move]:
         """Move pinned messages away from a mismatched agent, and back once their agent matches again."""
@@ -490,6 +504,8 @@ class WorkQueue:
             return [span for span in (oldest, newest) if not self.is_unsent(span)]
         if reachability is Reachability.SILENT:
             return []
+        if self._locator.is_in_maintenance(agent_id):
+            return [newest] if self._workers_for(self._spans.stored[newest]) else []
         # ``finished`` counts only the current measuring period.
         has_made_progress = self._workload.finished[agent_id] > 0
         if has_made_progress:
@@ -502,6 +518,8 @@ class WorkQueue:
         """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
         if not self._reclaims.accept_release(released):
             return None
+        if self._locator.is_in_maintenance(released.to_agent):
+            return self._plan_for_maintenance(released)
         slow_item = released.last
         half_of_work = self._workload.unfinished[released.to_agent] // 2
         left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
@@ -525,7 +543,31 @@ class WorkQueue:
                 self._workload.reserve(other, span.length)
         return self._begin_reassignment(moves, after=slow_item)
 
-    # -- shared by both kinds of plan ----------------------------------------------------------------------------------
+    def _plan_for_maintenance(self, released: SequencePosition) -> Reassignment | None:
+        """Move the work that an agent in maintenance has not started to the other agents, however busy they are."""
+        moves: list[Move] = []
+        unstarted = (
+            span
+            for span in sorted(self._workload.spans_of(released.to_agent, released.priority))
+            if span not in self._moving and any(self.unfinished_parts(span, after=released.last))
+        )
+        for span in unstarted:
+            stored = self._spans.stored[span]
+            if may_overtake(stored.target):
+                substitute = min(self._workers_for(stored), key=self._workload.work_of, default=None)
+            else:
+                # The messages of a routing key wait until the one that is running has ended.
+                oldest = next(iter(self._workload.spans[span.to_agent, span.priority, stored.target]))
+                is_running = any(part.first <= released.last for part in self.unfinished_parts(oldest))
+                substitute = None if is_running else self._substitute_for(stored)
+            if substitute is not None:
+                moves.append((span, substitute))
+                self._workload.reserve(substitute, span.length)
+                if len(moves) == MAX_PREFETCH:
+                    break
+        return self._begin_reassignment(moves, after=released.last)
+
+    # -- shared by all kinds of plan -----------------------------------------------------------------------------------
 
     def _begin_reassignment(self, moves: list[Move], after: int = 0) -> Reassignment | None:
         if not moves:
@@ -609,10 +651,13 @@ class WorkQueue:
 
     def end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
         """Record that the agent of a span is done with these numbers. Deletes the span if no others are left."""
-        attempts = self._spans.stored[span].attempts
+        stored = self._spans.stored[span]
         for first, last in parts:
-            attempts |= dict.fromkeys(range(max(first, span.first), min(last, span.last) + 1), ENDED)
-        if any(self.unfinished_parts(span)):
+            stored.attempts |= dict.fromkeys(range(max(first, span.first), min(last, span.last) + 1), ENDED)
+        unfinished = sum(part.length for part in self.unfinished_parts(span))
+        if unfinished:
+            if stored.target:
+                self._workload.set_unfinished(span, stored.target, unfinished)
             return
         self._spans.delete_soon(self._shipper.remove(span))
         if span in self._assigned:
@@ -632,6 +677,8 @@ class WorkQueue:
                 self.end_up_to(position)
                 if position.to_agent in self._holder_deadlines:
                     self._holder_deadlines[position.to_agent] = 0.0
+        for outcome in ack.handled:
+            self._receive_outcome(node_id, outcome)
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
 
@@ -651,7 +698,7 @@ class WorkQueue:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._addresses.home_of(agent_id) in (node_id, None)
 
-    def _holds_kept_messages(self, node_id: str, report: SequencePosition | SequenceSpan) -> bool:
+    def _holds_kept_messages(self, node_id: str, report: SequencePosition | SequenceSpan | DurableOutcome) -> bool:
         """Whether a node has a sequence's kept messages. It may finish one after its agent's id has moved."""
         sequence = report.to_agent, report.priority
         return sequence in self._spans.kept and self._assigned.first_node(*sequence) == node_id
@@ -668,6 +715,20 @@ class WorkQueue:
                 for number in range(max(report.first, span.first), min(report.last, span.last) + 1):
                     if stored.attempts.get(number) != ENDED:
                         stored.attempts[number] = report.attempts
+
+    def _receive_outcome(self, node_id: str, outcome: DurableOutcome) -> None:
+        """End messages that have overtaken an earlier one, so that they leave room, and are never sent again."""
+        # A dead letter is reported as ``gone`` instead, once it is on a permanent disk.
+        if outcome.outcome not in (RemovalCause.HANDLED.value, RemovalCause.EXPIRED.value):
+            return
+        last = outcome.number + outcome.count - 1
+        for span in list(self._assigned.spans_overlapping(outcome.to_agent, outcome.priority, outcome.number, last)):
+            is_news = self._assigned.first_unfinished(span) <= last
+            if not is_news or self._spans.stored[span].producer_id != outcome.producer_id:
+                continue
+            if self._may_report_on(node_id, span.to_agent) or self._holds_kept_messages(node_id, outcome):
+                self._workload.finished[span.to_agent] += 1 + min(last, span.last) - max(outcome.number, span.first)
+                self.end_parts(span, [(outcome.number, last)])
 
     def end_up_to(self, position: SequencePosition) -> None:
         for span in self._assigned.pop_ended(position.to_agent, position.priority, position.last):
@@ -997,17 +1058,22 @@ class ReceivedWork:
                     self._acks.add_gone(sequence, producer_id, begin, end)
 
     def suspend_if_stalled(self, now: float, sequence: SequenceKey) -> int | None:
-        """Suspend a sequence if it is stalled, without asking its sender.
+        """Suspend a sequence if it is stalled or its node is in maintenance, without asking its sender.
 
-        Returns the number after which no message has started, or None if this call has suspended nothing.
+        Returns the number after which no work item is running, or None if this call has suspended nothing.
         """
         if sequence in self._asking_until or self.is_leaving:
             return None
-        dispatched = self._dispatcher.stalled(now, sequence)
-        if dispatched is None:
+        deliveries = self._dispatcher.deliveries_of(sequence)
+        is_stalled = any(now - dispatched.began_at >= STALLED_S for dispatched in deliveries)
+        if not (is_stalled or self._machine.holds_work):
             return self._suspend_if_blocked(now, sequence)
-        self._machine.suspend(now, sequence, SUSPENSION_S)
-        return self._take_back_unstarted(dispatched)
+        if not self._machine.suspend(now, sequence, SUSPENSION_S):
+            return None
+        for dispatched in deliveries:
+            self.take_back_unstarted(dispatched)
+        # A dead letter stays here too, although it is not reported as gone until it is on a permanent disk.
+        return max([self._machine.last_started(sequence), *self._progress.unsafe_letters(sequence)])
 
     def _suspend_if_blocked(self, now: float, sequence: SequenceKey) -> int | None:
         """Suspend a sequence that has no slow handler, but is blocked, as by an item that awaits its next attempt."""
@@ -1017,8 +1083,8 @@ class ReceivedWork:
         is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
         return blocked_after if is_suspended else None
 
-    def _take_back_unstarted(self, dispatched: DispatchedSpan) -> int:
-        """Keep a slow handler from getting further messages of its span. Returns the last number that has started."""
+    def take_back_unstarted(self, dispatched: DispatchedSpan) -> None:
+        """Keep a handler from getting further messages of its span."""
         stored = dispatched.stored
         last_started = dispatched.next if dispatched.is_busy else dispatched.next - 1
         for number in range(last_started + 1, dispatched.last + 1):
@@ -1029,4 +1095,3 @@ class ReceivedWork:
                 self._progress.report_attempts(stored, number, number, attempt - 1)
         self._machine.shorten(dispatched.span, last_started)
         self._dispatcher.shorten(dispatched, last_started)
-        return last_started

@@ -239,10 +239,12 @@ class HandlerStop:
     def _filter_batch(self, agent: _StoppingAgent, other_filter: Callable[[Batch], None] | None, batch: Batch) -> None:
         if other_filter is not None:
             other_filter(batch)
-        if not batch.left:
+        # The inbox may withdraw all messages of a durable batch.
+        messages = batch.peek() if batch.left else []
+        if not messages:
             return
         mailbox = agent.mailbox
-        first = batch.peek()[0]
+        first = messages[0]
         origin = first._origin
         is_local = origin is not None and origin.node_id == self._node_id
         if is_local and self._accept_follow_up(agent, batch):

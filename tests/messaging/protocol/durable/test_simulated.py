@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tests.subjects.durable import DurableSubject, ReceiverProcess, SenderProcess
 from zmesh.messaging.protocol.durable.effects import (
     DeliverSpan,
+    ReceivedSpan,
     ReceiverEffect,
     SendDurableBatch,
     SenderEffect,
@@ -96,23 +97,21 @@ class NeverAsksAgain(DurableReceiver):
 
 
 class HandsOutTwoAtOnce(DurableReceiver):
-    def can_deliver(self, sequence: InboundSequence) -> bool:
-        return True
+    def stored(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
+        return super().stored(now, [span._replace(order_key=span.row) for span in spans])
 
-    def advance(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
-        for sequence in self.sequences.values():
-            self.wake(sequence)
-        return super().advance(now, effects)
+    def serve(self, now: float, agent: int, slots: int, concurrency: int = 1) -> tuple[ReceiverEffect, ...]:
+        return super().serve(now, agent, slots, concurrency=2)
 
 
 class HandsOutTheNextMeanwhile(DurableReceiver):
     """Lets a sequence continue while its head waits for its next attempt."""
 
-    def can_deliver(self, sequence: InboundSequence) -> bool:
-        if sequence.retry_at is not None and len(sequence.waiting) > 1:
+    def wake(self, sequence: InboundSequence) -> None:
+        head = sequence.head()
+        if head is not None and head.retry_at is not None:
             sequence.waiting.rotate(-1)
-            return sequence.delivering is None
-        return super().can_deliver(sequence)
+        super().wake(sequence)
 
 
 class CountsAfterwards(DurableReceiver):

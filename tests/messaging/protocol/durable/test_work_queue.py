@@ -67,7 +67,7 @@ def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None
 
 
 def test_a_members_room_follows_its_speed_in_this_period_and_the_last() -> None:
-    work = WorkBacklog()
+    work = WorkBacklog(lambda _: 1)
     work.reserve(AGENT, 1)
     rooms = [work.room(AGENT)]
     for finished in (10, 3, 0, 5000):

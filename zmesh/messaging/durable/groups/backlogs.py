@@ -1,6 +1,8 @@
-"""The backlogs of queue groups: events that no member has room for yet. They stay on the publisher's disk.
+"""The backlogs of queue groups and capabilities: work that no agent can take yet. It stays on the sender's disk.
 
-This module uses these terms:
+A queue group has a backlog whenever its members have no room. A capability gets one only when it has no worker, because
+its sender has chosen a routing strategy. From then on the two are alike, and this module calls both a *queue*, their
+workers its *members*, and their messages *events*. It also uses these terms:
 
 - A queue's *address* is a made-up agent id, under which the queue's backlog is stored in the outbox.
 - A *row* of the outbox (``StoredSpan``) holds consecutive events. Its ``group`` is their topic, and ``len(senders)``
@@ -19,23 +21,32 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Final, cast
+from heapq import heapify, heappop, heappush
+from typing import Final
 
+from zmesh.base.model import Capability
 from zmesh.base.process.loop import wait_for_callback
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.expiry import start_ttl
 from zmesh.messaging.durable.locator import (
     HELD,
     AgentLocator,
     EligibleGroup,
     address_of,
-    decode_target,
+    backlog_target,
     group_for_event,
+    is_queue,
+    target_of,
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
 from zmesh.messaging.protocol.control_codec import GroupState
-from zmesh.messaging.protocol.durable.effects import OutboxKey
+from zmesh.messaging.protocol.durable.effects import SPARE, OutboxKey
+from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.addresses import GroupQueue
+from zmesh.messaging.routes.router import KEYED
+from zmesh.messaging.runtime import NodeRuntime
 
 # A *step*, one call of ``choose``, normally reads this many rows, so that it never holds up the event loop.
 PAGE_ROWS: Final = 128
@@ -60,7 +71,7 @@ class QueueBacklog:
         self.address = stored.to_agent
         self.priority = stored.priority
         self.sequence = self.address, self.priority
-        self.queue = cast("GroupQueue", decode_target(stored.target))
+        self.target = backlog_target(stored.target)
         self.count = 0  # This many messages are waiting.
         self.removed_rows = 0
         # While this is true, each message id ends with the message's number in this backlog, so ``holds`` needs no
@@ -91,6 +102,33 @@ class QueueBacklog:
         return all(self.has_offered_all_to(group.pattern) for group in self.eligible_groups)
 
 
+class ExpiringRows:
+    """The heads of the backlogs' rows that have a TTL. They stay in memory, because only there does a TTL run."""
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._runtime = runtime
+        self.by_row: dict[int, StoredSpan] = {}
+        self._heap: list[tuple[float, int]] = []  # An entry is (expiry, row), and may outlast its row.
+
+    def add(self, stored: StoredSpan) -> None:
+        if len(self._heap) > 2 * len(self.by_row) + SPARE:
+            self._heap = [(expires_at, row) for expires_at, row in self._heap if row in self.by_row]
+            heapify(self._heap)
+        self.by_row[stored.row] = stored
+        heappush(self._heap, (start_ttl(stored, self._runtime), stored.row))
+
+    def pop_expired(self, limit: int) -> list[StoredSpan]:
+        expired: list[StoredSpan] = []
+        while self._heap and len(expired) < limit:
+            expires_at, row = self._heap[0]
+            if expires_at > self._runtime.transports.lease_clock():
+                break
+            heappop(self._heap)
+            if row in self.by_row:
+                expired.append(self.by_row.pop(row))
+        return expired
+
+
 class QueueBacklogs:
     """Keeps the events that exceed the members' prefetch, and chooses a member for each when one has room.
 
@@ -108,7 +146,7 @@ class QueueBacklogs:
     ``DurableOutbox`` and ``Assigner`` commit the rows, and call ``add`` and ``remove`` afterwards.
     """
 
-    def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
+    def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
         # ``spans`` counts the bytes in the outbox, and its ``table`` reads and deletes the rows on disk.
         self._spans = spans
         self._table = spans.table
@@ -119,6 +157,7 @@ class QueueBacklogs:
         # The locator knows each queue's eligible groups and members, and what the policy lets them receive.
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
+        self.expiring = ExpiringRows(runtime)
         # These backlogs have work to do, because they have eligible groups, or their group has ended.
         self._active: dict[QueueBacklog, None] = {}
         # One transaction assigns at most this many rows. The limit shrinks while commits fail.
@@ -135,6 +174,9 @@ class QueueBacklogs:
         size = size_in_row(stored)
         self._spans.held_bytes += size - stored.payload_bytes
         stored.payloads = None
+        stored.payload_bytes = size
+        if stored.expires_ms:
+            self.expiring.add(stored)
         backlog.count += len(stored.senders)
         self._workload.reserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes += size
@@ -150,8 +192,8 @@ class QueueBacklogs:
         """
         backlogs = self.all.values() if everywhere else list(self._active)
         for backlog in backlogs:
-            eligible_groups = self._locator.eligible_groups(backlog.queue)
-            end_state = self._locator.end_state_of(backlog.queue)
+            eligible_groups = self._locator.eligible_groups(backlog.target)
+            end_state = self._locator.end_state_of(backlog.target)
 
             # Search from the start again if an event that was skipped may now have a taker.
             filters = [group.without_members() for group in eligible_groups]
@@ -176,7 +218,8 @@ class QueueBacklogs:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
         has_backlog = self._workload.work_of(address_of(stored.target)) > 0
         is_claimed_by_backlog = stored.to_agent in self._workload.claimed_members
-        return has_backlog or is_claimed_by_backlog or self._workload.room(stored.to_agent) <= 0
+        lacks_room = is_queue(stored.target) and self._workload.room(stored.to_agent) <= 0
+        return has_backlog or is_claimed_by_backlog or lacks_room
 
     def is_catching_up(self, stored: StoredSpan) -> bool:
         """Whether the backlog ahead of these new events is about to empty, because their member has room for all of it.
@@ -226,7 +269,7 @@ class QueueBacklogs:
                 backlog.has_skipped_forbidden = True
                 ahead.popleft()
                 continue
-            member = self._workload.least_busy(agent_id for agent_id in members if agent_id in unclaimed)
+            member = self._member_for(stored, members, unclaimed)
             if member is None:
                 # No member has room. The row stays at the cursor for the next call.
                 break
@@ -235,6 +278,15 @@ class QueueBacklogs:
             size += stored.payload_bytes
             ahead.popleft()
         return await self._copy_for_members(backlog, chosen) if chosen else []
+
+    def _member_for(self, stored: StoredSpan, members: list[int], unclaimed: list[int]) -> int | None:
+        """Choose the least busy member that has room, unless a routing key decides."""
+        target = target_of(stored.target)
+        if isinstance(target, Capability) and target.choice in KEYED:
+            # The key's agent gets the row even without room, or one slow agent would hold up the keys of all others.
+            chosen = self._locator.choose_agent(target, stored.senders[0])
+            return chosen if chosen in members else members[0]
+        return self._workload.least_busy(agent_id for agent_id in members if agent_id in unclaimed)
 
     async def _read_page_and_drop_obsolete(self, backlog: QueueBacklog, cursor: BacklogCursor) -> None:
         """Read the next page into ``cursor.ahead``, except for obsolete provisional copies.
@@ -247,9 +299,9 @@ class QueueBacklogs:
         page = await self.heads(backlog, cursor.read_up_to, limit)
         cursor.read_up_to = page[-1].last if page else last
         unwanted: list[StoredSpan] = []
+        is_provisional = isinstance(backlog.target, GroupQueue) and backlog.target.unless_replaced_by != ""
         for stored in page:
-            is_provisional = backlog.queue.unless_replaced_by != ""
-            if is_provisional and self._locator.end_state_of(backlog.queue, stored.group):
+            if is_provisional and self._locator.end_state_of(backlog.target, stored.group):
                 unwanted.append(stored)
             else:
                 cursor.ahead.append(stored)
@@ -270,6 +322,7 @@ class QueueBacklogs:
             if stored.row in payloads:
                 copy = stored.part(stored.first, stored.last, payloads[stored.row])
                 copy.to_agent = member
+                copy.expires_at = self.expiring.by_row.get(stored.row, stored).expires_at
                 copies.append((stored, copy))
             else:
                 self._workload.unreserve(member, len(stored.senders))
@@ -286,6 +339,30 @@ class QueueBacklogs:
         for stored in rows:
             self._shipper.end_unwanted(sent_span(stored), stored, end_state)
             self.remove(backlog, stored)
+
+    async def drop_expired(self) -> bool:
+        """Delete a page of rows whose TTL has run out, and return whether there was any. Raises ``JournalError``."""
+        expired = self.expiring.pop_expired(PAGE_ROWS)
+        if not expired:
+            return False
+        try:
+            await wait_for_callback(partial(self._table.delete, expired))
+        except JournalError:
+            for stored in expired:
+                self.expiring.add(stored)
+            raise
+        affected: dict[QueueBacklog, None] = {}
+        for stored in expired:
+            backlog = self.all[stored.to_agent, stored.priority]
+            affected[backlog] = None
+            backlog.cursors.clear()
+            detail = "the message's TTL expired while it waited for a worker"
+            self._shipper.lose(sent_span(stored), stored, LossCause.EXPIRED, "expired", detail)
+            self.remove(backlog, stored)
+        for backlog in affected:
+            if backlog.count:
+                await self.refresh_from_journal(backlog)
+        return True
 
     async def rows(self, backlog: QueueBacklog) -> AsyncIterator[StoredSpan]:
         """Yield all rows of a backlog, without payloads."""
@@ -308,6 +385,7 @@ class QueueBacklogs:
         # A commit has succeeded, so the limit that ``restart_after_error`` has lowered may grow again.
         self._max_assigned_rows = min(2 * self._max_assigned_rows, MAX_STEP_ROWS)
         backlog.removed_rows += 1
+        self.expiring.by_row.pop(stored.row, None)
         backlog.count -= len(stored.senders)
         self._workload.unreserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes -= stored.payload_bytes
@@ -334,6 +412,9 @@ class QueueBacklogs:
             self._spans.held_bytes -= backlog.payload_bytes
             self._workload.unreserve(backlog.address, backlog.count)
             backlog.count = 0
+            for stored in list(self.expiring.by_row.values()):
+                if (stored.to_agent, stored.priority) == backlog.sequence:
+                    del self.expiring.by_row[stored.row]
             self._end(backlog)
 
     def _end(self, backlog: QueueBacklog) -> None:

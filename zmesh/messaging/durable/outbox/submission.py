@@ -36,6 +36,7 @@ class SubmittedSpan:
         "futures",
         "id_prefix",
         "is_adopted",
+        "is_short",
         "on_outcome",
         "options",
         "replaces",
@@ -55,6 +56,8 @@ class SubmittedSpan:
         # A further message can join the span only if it has these options, and fits into ``room_bytes``.
         self.options = options
         self.room_bytes = SPAN_BYTES
+        # Work items that may enter a backlog have short spans, because a whole span goes to one agent.
+        self.is_short = False
 
         # For reassigned messages, this is the whole span that they belong to at their previous agent.
         self.replaces = replaces

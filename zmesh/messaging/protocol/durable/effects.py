@@ -118,6 +118,8 @@ class ReceivedSpan(NamedTuple):
     is_reassignable: bool = False
     # If true, these messages were assigned to another node that then failed. They may have caused that failure.
     is_poison_candidate: bool = False
+    # Spans of a sequence with the same key are handled one at a time and in order, whatever the agent's concurrency.
+    order_key: int | str | None = None
 
     @property
     def length(self) -> int:

@@ -22,8 +22,9 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
+from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
@@ -62,6 +63,8 @@ ISOLATION_S: Final = 5.0
 # So at startup, the node suspects this many of the oldest messages in each sequence. It records their attempts in the
 # journal before the handler starts.
 SUSPECTED_AT_START: Final = 4096
+# The search for a span that can start passes at most this many that wait for an earlier one with their order key.
+LOOKAHEAD: Final = 256
 
 
 class PendingSpan:
@@ -75,7 +78,16 @@ class PendingSpan:
         have made the handler raise an error    yes                   no
     """
 
-    __slots__ = ("attempts", "has_ended", "is_being_handled", "is_poison_candidate", "must_record_attempt", "span")
+    __slots__ = (
+        "attempts",
+        "has_ended",
+        "is_being_handled",
+        "is_poison_candidate",
+        "must_record_attempt",
+        "postponed_removal",
+        "retry_at",
+        "span",
+    )
 
     def __init__(self, span: ReceivedSpan, *, must_record_attempt: bool) -> None:
         self.span = span
@@ -86,6 +98,9 @@ class PendingSpan:
         self.is_poison_candidate = must_record_attempt
         self.is_being_handled = False
         self.has_ended = False  # An ended span may stay in its queue until it reaches the front.
+        self.retry_at: float | None = None  # After a failure, the message is not retried before this time.
+        # Messages cannot be deleted while the handler has them, so this is applied again when they are requeued.
+        self.postponed_removal: _Reassignment | None = None
 
 
 class _Reassignment(NamedTuple):
@@ -106,8 +121,9 @@ class _Reassignment(NamedTuple):
 class InboundSequence:
     """The receiver's state for one sequence: the ordered messages from one journal to one agent, at one priority.
 
-    A span moves from ``uncommitted`` to ``waiting``, and then to ``delivering``. The next delivery can start only while
-    ``delivering``, ``retry_at`` and ``suspended_until`` are all None.
+    A span moves from ``uncommitted`` to ``waiting``, and then to ``delivering``. As many spans as the agent's
+    concurrency are *in progress* at a time: with a handler, or waiting for a retry. The latter count too, so that an
+    outage of a service that the handler calls uses up the attempts of a few messages, and not those of a whole backlog.
     """
 
     __slots__ = (
@@ -118,10 +134,8 @@ class InboundSequence:
         "key",
         "last_accepted",
         "last_committed",
-        "postponed_removal",
         "queue",
         "rejected_from",
-        "retry_at",
         "rolled_back_to",
         "suspended_until",
         "uncommitted",
@@ -133,6 +147,7 @@ class InboundSequence:
         self.agent = agent
         # The sequence joins this round-robin queue of its agent when it has messages to deliver.
         self.queue = agent.queue_of(key.priority)
+        agent.sequences[self] = None
         # ``uncommitted`` has the last number of each span that is accepted, but not yet committed. For example, while
         # the spans 5-7 and 8-9 are being committed, these three fields are 4, 9 and [7, 9].
         self.last_committed = last
@@ -147,11 +162,7 @@ class InboundSequence:
         self.waiting: deque[PendingSpan] = deque()
         # This counts the spans in ``waiting`` that have expired (``has_ended``), and are not removed yet.
         self.expired_count = 0
-        self.delivering: PendingSpan | None = None
-        # After a failure, the first message is not retried before this time.
-        self.retry_at: float | None = None
-        # Messages cannot be deleted while the handler has them, so this is applied again when the handler finishes.
-        self.postponed_removal: _Reassignment | None = None
+        self.delivering: dict[int | str | None, PendingSpan] = {}  # The key is the span's order key.
         # Delivery is paused until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
@@ -163,11 +174,40 @@ class InboundSequence:
             self.expired_count -= 1
         return waiting[0] if waiting else None
 
-    def mark_expired(self, pending: PendingSpan) -> None:
+    def next_ready(self, *, holds_work: bool) -> PendingSpan | None:
+        """Return the first waiting span that may start now."""
+        free_slots = self.agent.concurrency - len(self.delivering)
+        if free_slots <= 0 or self.suspended_until is not None or self.head() is None:
+            return None
+        retried_keys = set()
+        passed = 0
+        for pending in self.waiting:
+            span = pending.span
+            if pending.has_ended or (span.is_reassignable and holds_work):
+                continue
+            if pending.retry_at is not None:
+                retried_keys.add(span.order_key)
+                free_slots -= 1
+            elif span.order_key in self.delivering or span.order_key in retried_keys:
+                passed += 1
+            else:
+                return pending
+            if not free_slots or passed == LOOKAHEAD:
+                break
+        return None
+
+    def requeue(self, pending: PendingSpan) -> None:
+        """Put a span back in front of the waiting spans that came after it."""
+        index = 0
+        for waiting in self.waiting:
+            if waiting.span.first > pending.span.first:
+                break
+            index += 1
+        self.waiting.insert(index, pending)
+
+    def mark_expired(self) -> None:
         """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
         self.expired_count += 1
-        if self.waiting and self.waiting[0] is pending:
-            self.retry_at = None
         # Up to ``SPARE`` obsolete entries are not worth a compaction.
         if self.expired_count > SPARE and self.expired_count * 2 > len(self.waiting):
             self.waiting = deque(pending for pending in self.waiting if not pending.has_ended)
@@ -177,12 +217,14 @@ class InboundSequence:
 class ReceivingAgent:
     """The delivery state of one agent: its concurrency limit, and a queue of message sequences for each priority."""
 
-    __slots__ = ("_by_priority", "_queues", "is_paused", "running", "slots")
+    __slots__ = ("_by_priority", "_queues", "concurrency", "is_paused", "running", "sequences", "slots")
 
     def __init__(self) -> None:
         self.slots = 0  # The agent may have this many deliveries at a time. With 0, it has no handler here.
+        self.concurrency = 1  # This many of those deliveries may be of one sequence.
         self.running = 0
         self.is_paused = False  # The agent's dead letters have reached their limit.
+        self.sequences: dict[InboundSequence, None] = {}
         self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
         # These are the same queues, highest priority first.
         self._queues: list[OrderedDict[InboundSequence, None]] = []
@@ -196,7 +238,7 @@ class ReceivingAgent:
         return queue
 
     def has_messages(self) -> bool:
-        return self.running > 0 or any(sequence.head() is not None for queue in self._queues for sequence in queue)
+        return self.running > 0 or any(sequence.head() is not None for sequence in self.sequences)
 
     def pop_ready_sequence(self) -> InboundSequence | None:
         """Pop the next sequence, highest priority first. Returns None if no sequence waits, or the agent is busy."""
@@ -216,40 +258,42 @@ class _PoisonIsolation:
     they also shared the last one, both would become dead letters. Alone, B succeeds.
 
     A last attempt starts only while no other candidate runs, and then blocks the other candidates until it ends. Those
-    without recorded attempts are blocked only until ``ends_at``. Each candidate is represented by its sequence.
+    without recorded attempts are blocked only until ``ends_at``. A blocked candidate blocks its sequence.
     """
 
     __slots__ = ("_on_last_attempt", "blocked", "ends_at", "running")
 
     def __init__(self) -> None:
-        self.running: dict[InboundSequence, None] = {}
+        self.running: dict[PendingSpan, None] = {}
         self.blocked: dict[InboundSequence, None] = {}
-        self._on_last_attempt: InboundSequence | None = None
+        self._on_last_attempt: PendingSpan | None = None
         self.ends_at = 0.0
 
-    def start_or_block(self, now: float, sequence: InboundSequence, attempts: int, *, is_last_attempt: bool) -> bool:
-        """Add a candidate to ``running`` and return True, or add it to ``blocked`` and return False."""
+    def start_or_block(
+        self, now: float, sequence: InboundSequence, candidate: PendingSpan, *, is_last_attempt: bool
+    ) -> bool:
+        """Add a candidate to ``running`` and return True, or add its sequence to ``blocked`` and return False."""
         would_not_be_alone = is_last_attempt and self.running
-        would_disturb_other = self._on_last_attempt is not None and (attempts or now < self.ends_at)
+        would_disturb_other = self._on_last_attempt is not None and (candidate.attempts or now < self.ends_at)
         if would_not_be_alone or would_disturb_other:
             self.blocked[sequence] = None
             return False
-        self.running[sequence] = None
+        self.running[candidate] = None
         if is_last_attempt:
-            self._on_last_attempt = sequence
+            self._on_last_attempt = candidate
             self.ends_at = now + ISOLATION_S
         return True
 
-    def finish(self, sequence: InboundSequence) -> Iterable[InboundSequence]:
-        """End the attempt of a running candidate, and return the candidates that this unblocks."""
-        del self.running[sequence]
-        if sequence is self._on_last_attempt:
+    def finish(self, candidate: PendingSpan) -> Iterable[InboundSequence]:
+        """End the attempt of a running candidate, and return the sequences that this unblocks."""
+        del self.running[candidate]
+        if candidate is self._on_last_attempt:
             self._on_last_attempt = None
             return self.unblock_all()
         return () if self.running else self.unblock_all()
 
     def unblock_all(self) -> Iterable[InboundSequence]:
-        """Return the blocked candidates, which may now try to start again."""
+        """Return the blocked sequences, which may now try to start again."""
         unblocked = self.blocked
         self.blocked = {}
         return unblocked
@@ -276,7 +320,8 @@ class DurableReceiver:
     sequence's messages in order, and stop at the first commit that fails.
 
     Messages are also handled in order. A message waits until every earlier message of its sequence has succeeded or
-    failed permanently. A retry does not delay other sequences.
+    failed permanently. A retry does not delay other sequences. If the agent's concurrency is above 1, a message waits
+    only for those with its ``order_key``.
     """
 
     def __init__(self, random: random.Random, attempts: int = ATTEMPTS) -> None:
@@ -297,6 +342,7 @@ class DurableReceiver:
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
         self._isolation = _PoisonIsolation()
+        self.holds_work = False  # No reassignable message starts, and the others overtake them.
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
@@ -408,12 +454,13 @@ class DurableReceiver:
     def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverSpan | MakeDeadLetter]:
         """Start deliveries to an agent until its slots are full, or no sequence has a message ready."""
         while (sequence := agent.pop_ready_sequence()) is not None:
-            pending = sequence.head()
-            if pending is None or not self.can_deliver(sequence):
+            pending = sequence.next_ready(holds_work=self.holds_work)
+            if pending is None:
                 # ``wake`` queues the sequence again when it has a message that can be delivered.
                 continue
             if pending.attempts >= self._max_attempts:
-                self._mark_ended(sequence.waiting.popleft())
+                sequence.waiting.remove(pending)
+                self._mark_ended(pending)
                 self.wake(sequence)
                 yield MakeDeadLetter(
                     pending.span, _no_attempts_text(pending.attempts, self._max_attempts), pending.attempts
@@ -421,8 +468,10 @@ class DurableReceiver:
                 continue
             if pending.is_poison_candidate and not self._admit_candidate(now, sequence, pending):
                 continue
-            sequence.waiting.popleft()
-            sequence.delivering = pending
+            sequence.waiting.remove(pending)
+            sequence.delivering[pending.span.order_key] = pending
+            if len(sequence.delivering) < agent.concurrency:
+                self.wake(sequence)
             agent.running += 1
             pending.is_being_handled = True
             pending.attempts += 1
@@ -434,7 +483,7 @@ class DurableReceiver:
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
         """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait."""
         is_last_attempt = pending.attempts > 0 and pending.attempts == self._max_attempts - 1
-        has_started = self._isolation.start_or_block(now, sequence, pending.attempts, is_last_attempt=is_last_attempt)
+        has_started = self._isolation.start_or_block(now, sequence, pending, is_last_attempt=is_last_attempt)
         if has_started and is_last_attempt:
             self._schedule(self._isolation.ends_at, self._end_isolation, self._isolation)
         return has_started
@@ -444,18 +493,13 @@ class DurableReceiver:
             self.wake(sequence)
         return ()
 
-    def can_deliver(self, sequence: InboundSequence) -> bool:
-        return sequence.delivering is None and sequence.retry_at is None and sequence.suspended_until is None
-
     # -- handlers ------------------------------------------------------------------------------------------------------
 
-    def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
-        """Set an agent's concurrency limit to ``slots``. Pass 0 if the agent has no handler.
-
-        Running handlers are not affected.
-        """
+    def serve(self, now: float, agent: int, slots: int, concurrency: int = 1) -> tuple[ReceiverEffect, ...]:
+        """Set the limits of an agent, which ``ReceivingAgent`` explains. Running handlers are not affected."""
         found = self._agent(agent)
         found.slots = slots
+        found.concurrency = concurrency
         self._agents_to_check[found] = None
         return self.advance(now, [])
 
@@ -464,6 +508,13 @@ class DurableReceiver:
         found = self._agent(agent)
         found.is_paused = is_paused
         self._agents_to_check[found] = None
+
+    def hold_work(self, now: float, *, is_held: bool) -> tuple[ReceiverEffect, ...]:
+        """Stop or resume the delivery of reassignable messages. Running handlers are not affected."""
+        self.holds_work = is_held
+        for sequence in self.sequences.values():
+            self.wake(sequence)
+        return self.advance(now, [])
 
     def handled(
         self,
@@ -483,7 +534,7 @@ class DurableReceiver:
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
         if last == pending.span.last:
             self._mark_ended(pending)
-            self._end_delivery(sequence)
+            self._end_delivery(sequence, pending)
         elif has_begun_next:
             # The delivery continues, with the first attempt of the next message.
             pending.span = pending.span._replace(first=last + 1)
@@ -491,26 +542,23 @@ class DurableReceiver:
         else:
             pending.span = pending.span._replace(first=last + 1)
             pending.attempts = 0
-            self._end_delivery(sequence, requeue=pending)
+            self._end_delivery(sequence, pending)
             if pending.span.expires_at is not None and pending.span.expires_at <= now:
                 effects += self._expire(now, (sequence, pending))
-        if sequence.delivering is None:
-            effects += self._apply_postponed_removal(now, sequence)
+            effects += self._apply_postponed_removal(pending, now, sequence)
         return self.advance(now, effects)
 
     def hold_back(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Let other poison candidates run while a delivery waits for them. Requeue it with ``shorten`` afterwards."""
-        sequence, _ = self._delivery_of(span)
-        if sequence in self._isolation.running:
-            for unblocked in self._isolation.finish(sequence):
-                self.wake(unblocked)
+        _, pending = self._delivery_of(span)
+        self._end_candidacy(pending)
         return self.advance(now, [])
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
         sequence, pending = self._delivery_of(span)
         self._mark_ended(pending)
-        self._end_delivery(sequence)
+        self._end_delivery(sequence, pending)
         return self.advance(now, [])
 
     def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
@@ -526,50 +574,50 @@ class DurableReceiver:
         if pending.attempts >= self._max_attempts or error.startswith(FINAL_ERRORS):
             effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
             self._mark_ended(pending)
-            self._end_delivery(sequence)
         elif expires_at is not None and expires_at <= now:
             effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))
             self._mark_ended(pending)
-            self._end_delivery(sequence)
         else:
             # Retry the message. Its handler has ended without a crash, so it is no longer a poison candidate.
             pending.must_record_attempt = True
             pending.is_poison_candidate = False
-            self._end_delivery(sequence, requeue=pending)
-            self._start_backoff(now, sequence, pending.attempts)
-        effects += self._apply_postponed_removal(now, sequence)
+            self._start_backoff(now, sequence, pending)
+        self._end_delivery(sequence, pending)
+        effects += self._apply_postponed_removal(pending, now, sequence)
         return self.advance(now, effects)
 
-    def _start_backoff(self, now: float, sequence: InboundSequence, attempts: int) -> None:
-        sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
-        self._schedule(sequence.retry_at, self._end_backoff, sequence)
+    def _start_backoff(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> None:
+        pending.retry_at = now + RETRY.pause_s(pending.attempts + 1) * (1.0 + self._random.random()) / 2
+        self._schedule(pending.retry_at, self._end_backoff, (sequence, pending))
 
-    def _end_backoff(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        if sequence.retry_at is not None and sequence.retry_at <= now:
-            sequence.retry_at = None
-            self.wake(sequence)
+    def _end_backoff(self, now: float, retried: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
+        sequence, pending = retried
+        pending.retry_at = None
+        self.wake(sequence)
         return ()
 
     def _delivery_of(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
         """Look up the delivery state of ``span``, which must be with a handler now."""
         sequence = self.sequences.get(span.sequence)
-        pending = sequence.delivering if sequence is not None else None
+        pending = sequence.delivering.get(span.order_key) if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:
             raise InternalError(f"{span} was marked as finished, but was never delivered")
         return sequence, pending
 
-    def _end_delivery(self, sequence: InboundSequence, *, requeue: PendingSpan | None = None) -> None:
-        """End a sequence's current delivery, and free the concurrency slot."""
-        if sequence.delivering is not None:
-            sequence.delivering.is_being_handled = False
-            sequence.delivering = None
+    def _end_delivery(self, sequence: InboundSequence, pending: PendingSpan) -> None:
+        """End a delivery, and free its concurrency slot. The span is requeued unless it has ended."""
+        pending.is_being_handled = False
+        del sequence.delivering[pending.span.order_key]
         sequence.agent.running -= 1
-        if sequence in self._isolation.running:
-            for unblocked in self._isolation.finish(sequence):
-                self.wake(unblocked)
-        if requeue is not None:
-            sequence.waiting.appendleft(requeue)
+        self._end_candidacy(pending)
+        if not pending.has_ended:
+            sequence.requeue(pending)
         self.wake(sequence)
+
+    def _end_candidacy(self, pending: PendingSpan) -> None:
+        if pending in self._isolation.running:
+            for unblocked in self._isolation.finish(pending):
+                self.wake(unblocked)
 
     # -- messages that their sender may have given to another agent ----------------------------------------------------
 
@@ -579,7 +627,7 @@ class DurableReceiver:
         Returns False if the sequence has no messages.
         """
         sequence = self.sequences.get(key)
-        if sequence is None or (sequence.head() is None and sequence.delivering is None):
+        if sequence is None or (sequence.head() is None and not sequence.delivering):
             return False
         sequence.suspended_until = now + wait_s
         self._schedule(sequence.suspended_until, self._end_suspension, sequence)
@@ -614,8 +662,8 @@ class DurableReceiver:
             return ()
         reassignment = _Reassignment(last, kept_ranges, is_covered)
         effects = self._remove_reassigned(sequence, reassignment)
-        if sequence.delivering is not None:
-            sequence.postponed_removal = reassignment
+        for pending in sequence.delivering.values():
+            pending.postponed_removal = reassignment
         sequence.suspended_until = None
         self.wake(sequence)
         return self.advance(now, effects)
@@ -631,11 +679,11 @@ class DurableReceiver:
             # None of the messages is delivered, so take the attempt back, and requeue the whole span.
             pending.attempts -= 1
             pending.must_record_attempt = pending.attempts != 0 or pending.is_poison_candidate
-            self._end_delivery(sequence, requeue=pending)
+            self._end_delivery(sequence, pending)
         elif last < pending.span.last:
             self._requeue_after(sequence, pending, last)
-        if sequence.postponed_removal is not None:
-            self._schedule(0.0, self._apply_postponed_removal, sequence)
+        if pending.postponed_removal is not None:
+            self._schedule(0.0, partial(self._apply_postponed_removal, pending), sequence)
 
     def give_away(self, now: float, key: SequenceKey, spans: Container[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
@@ -654,18 +702,20 @@ class DurableReceiver:
         Behind a span that is being delivered, they wait for their turn, so that the messages end in order.
         """
         sequence = self._sequence_of(key)
-        if sequence.delivering is not None:
+        if sequence.delivering:
             return ()
         removal = _Reassignment(last=MAX_MESSAGE_NUMBER, kept_ranges=(), is_covered=is_refused)
         effects = self._remove_reassigned(sequence, removal, RemovalCause.REFUSED)
         self.wake(sequence)
         return self.advance(now, effects)
 
-    def _apply_postponed_removal(self, now: float, sequence: InboundSequence) -> list[ReceiverEffect]:
+    def _apply_postponed_removal(
+        self, delivered: PendingSpan, now: float, sequence: InboundSequence
+    ) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
-        removal = sequence.postponed_removal
-        if sequence.delivering is None:
-            sequence.postponed_removal = None
+        removal = delivered.postponed_removal
+        if not delivered.is_being_handled:
+            delivered.postponed_removal = None
         return self._remove_reassigned(sequence, removal) if removal is not None else []
 
     def _remove_reassigned(
@@ -673,7 +723,6 @@ class DurableReceiver:
     ) -> list[ReceiverEffect]:
         """Rebuild ``sequence.waiting`` without the reassigned messages, and return the effects that delete them."""
         effects: list[ReceiverEffect] = []
-        head = sequence.head()
         waiting = sequence.waiting
         sequence.waiting = deque()
         sequence.expired_count = 0
@@ -693,9 +742,6 @@ class DurableReceiver:
                     self._schedule_expiry(sequence, sequence.waiting[-1])
                 else:
                     effects.append(DeleteMessages((part,), cause))
-        if head is not None and head.has_ended:
-            # The backoff belonged to the first span, which is gone.
-            sequence.retry_at = None
         return effects
 
     # -- startup and maintenance ---------------------------------------------------------------------------------------
@@ -725,13 +771,14 @@ class DurableReceiver:
                     MakeDeadLetter(span, _no_attempts_text(span.attempts, self._max_attempts), span.attempts)
                 )
                 continue
-            # If the first message of a sequence has been tried before, its backoff starts again.
-            if 0 < span.attempts < self._max_attempts and not sequence.waiting:
-                self._start_backoff(now, sequence, span.attempts)
             count = restored_counts.get(span.sequence, 0)
             restored_counts[span.sequence] = count + span.length
             may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
-            self._enqueue(sequence, PendingSpan(span, must_record_attempt=may_have_crashed))
+            pending = PendingSpan(span, must_record_attempt=may_have_crashed)
+            # If the first message of a sequence has been tried before, its backoff starts again.
+            if 0 < span.attempts < self._max_attempts and not sequence.waiting:
+                self._start_backoff(now, sequence, pending)
+            self._enqueue(sequence, pending)
         return self.advance(now, effects)
 
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
@@ -765,11 +812,13 @@ class DurableReceiver:
             # A sequence whose last commit has failed still expects those messages again.
             awaits_resend = sequence.rolled_back_to == sequence.last_committed
             is_receiving = sequence.uncommitted or awaits_resend
-            if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
+            has_messages = sequence.head() is not None or sequence.delivering
+            if is_receiving or has_messages or sequence.suspended_until is not None:
                 busy[key] = sequence
             else:
                 self._last_numbers[key] = sequence.last_committed
                 sequence.queue.pop(sequence, None)
+                del sequence.agent.sequences[sequence]
         self.sequences = busy
         used = {key.to_agent for key in busy}
         self._agents = {
@@ -793,8 +842,16 @@ class DurableReceiver:
         sequence = self.sequences.get(key)
         if sequence is None:
             return self.last(key)
-        first = sequence.delivering if sequence.delivering is not None else sequence.head()
-        return sequence.last_committed if first is None else min(sequence.last_committed, first.span.first - 1)
+        head = sequence.head()
+        last = sequence.last_committed if head is None else min(sequence.last_committed, head.span.first - 1)
+        for pending in sequence.delivering.values():
+            last = min(last, pending.span.first - 1)
+        return last
+
+    def last_started(self, key: SequenceKey) -> int:
+        """Return the number after which no reassignable message of a busy sequence is with a handler."""
+        delivering = (pending.span for pending in self.sequences[key].delivering.values())
+        return max((span.last for span in delivering if span.is_reassignable), default=self.last_ended(key))
 
     def upcoming(self, key: SequenceKey, limit: int) -> list[ReceivedSpan]:
         """Return up to ``limit`` spans from the front of a sequence's delivery queue."""
@@ -806,12 +863,11 @@ class DurableReceiver:
             yield from (pending.span for pending in sequence.waiting if not pending.has_ended)
 
     def unended_spans(self, key: SequenceKey) -> list[ReceivedSpan]:
-        """Return the span that is being handled, if any, followed by the spans that wait for delivery."""
+        """Return the spans that are being handled, followed by the spans that wait for delivery."""
         sequence = self.sequences.get(key)
-        spans = list(self.waiting_spans(key))
-        if sequence is not None and sequence.delivering is not None:
-            spans.insert(0, sequence.delivering.span)
-        return spans
+        if sequence is None:
+            return []
+        return [*(pending.span for pending in sequence.delivering.values()), *self.waiting_spans(key)]
 
     def blocked_after(self, now: float, key: SequenceKey, for_s: float) -> int | None:
         """Return the message number after which a sequence is blocked, or None if it is not blocked.
@@ -823,14 +879,17 @@ class DurableReceiver:
         - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
         """
         sequence = self.sequences.get(key)
-        if sequence is None or sequence.delivering is not None:
+        if sequence is None or sequence.delivering:
             return None
         head = sequence.head()
         if head is None:
             return None
         if sequence in self._isolation.blocked or sequence.agent.is_paused:
             return head.span.first - 1
-        return head.span.last if sequence.retry_at is not None and sequence.retry_at >= now + for_s else None
+        if head.retry_at is None or head.retry_at < now + for_s:
+            return None
+        retried = takewhile(lambda pending: pending.retry_at is not None, sequence.waiting)
+        return max(pending.span.last for pending in retried)
 
     def unserved(self) -> list[int]:
         """Return the agents that have waiting messages, but no handler on this node."""
@@ -897,10 +956,10 @@ class DurableReceiver:
         self.wake(sequence)
 
     def _requeue_after(self, sequence: InboundSequence, pending: PendingSpan, last: int) -> None:
-        """Shorten ``pending`` to end at number ``last``, and put its other messages at the front of the queue."""
+        """Shorten ``pending`` to end at number ``last``, and requeue its other messages."""
         remainder = PendingSpan(pending.span._replace(first=last + 1), must_record_attempt=False)
         pending.span = pending.span._replace(last=last)
-        sequence.waiting.appendleft(remainder)
+        sequence.requeue(remainder)
         self._schedule_expiry(sequence, remainder)
 
     # -- expiry --------------------------------------------------------------------------------------------------------
@@ -917,7 +976,7 @@ class DurableReceiver:
             # Messages that are being handled are checked for expiry when their handler finishes.
             return ()
         self._mark_ended(pending)
-        sequence.mark_expired(pending)
+        sequence.mark_expired()
         self.wake(sequence)
         return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
 
@@ -928,7 +987,7 @@ class DurableReceiver:
 
 
 def _is_obsolete_expiry(argument: object) -> bool:
-    """Whether a timer's argument is that of ``_expire``, for a span that has ended."""
+    """Whether a timer's argument is that of ``_expire`` or ``_end_backoff``, for a span that has ended."""
     if not isinstance(argument, tuple):
         return False
     _, pending = argument

@@ -14,15 +14,15 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.receiver import MAX_MESSAGE_NUMBER
 
-# A member of a queue group gets twice as many messages in advance as it has finished in one measuring period, within
-# these limits. Further messages wait on the sender, from where they can go to any member.
+# A member of a queue group gets twice as many messages in advance as it has finished in one measuring period. The lower
+# limit is for each of its concurrency slots. Further messages wait on the sender, from where they can go to any member.
 MIN_PREFETCH: Final = 2
 MAX_PREFETCH: Final = 4096
 UNLIMITED_PREFETCH: Final = 1 << 62
@@ -40,11 +40,12 @@ class WorkBacklog:
     2. From ``add`` to ``remove``, it is committed for one agent, and its span is in ``spans``.
     """
 
-    def __init__(self) -> None:
-        # Maps (agent, priority, target) to its committed spans.
-        self.spans: dict[tuple[int, int, str], dict[SentSpan, None]] = {}
+    def __init__(self, concurrency_of: Callable[[int], int]) -> None:
+        self._concurrency_of = concurrency_of
+        # Maps (agent, priority, target) to its committed spans, and each span to its number of unfinished messages.
+        self.spans: dict[tuple[int, int, str], dict[SentSpan, int]] = {}
         self.assigned = AssignedWork()  # The agents' nodes have stored these spans too.
-        self.unfinished: Counter[int] = Counter()  # Counts each agent's messages in ``spans``.
+        self.unfinished: Counter[int] = Counter()  # Sums each agent's counts in ``spans``.
         self.finished: Counter[int] = Counter()  # Counts those that have ended since ``update_prefetch``.
         self.is_draining = False  # While the node leaves, the prefetch is unlimited.
         # Older messages are waiting for these members to have room, so newer messages must not take that room.
@@ -64,13 +65,18 @@ class WorkBacklog:
         _subtract(self._reserved_items, agent_id, count)
 
     def add(self, span: SentSpan, target: str) -> None:
-        self.spans.setdefault((span.to_agent, span.priority, target), {})[span] = None
+        self.spans.setdefault((span.to_agent, span.priority, target), {})[span] = span.length
         self.unfinished[span.to_agent] += span.length
 
-    def remove(self, span: SentSpan, target: str) -> None:
-        _subtract(self.unfinished, span.to_agent, span.length)
+    def set_unfinished(self, span: SentSpan, target: str, count: int) -> None:
+        """Record that only ``count`` messages of a span are left, but at least one."""
         spans = self.spans[span.to_agent, span.priority, target]
-        del spans[span]
+        self.unfinished[span.to_agent] -= spans[span] - count
+        spans[span] = count
+
+    def remove(self, span: SentSpan, target: str) -> None:
+        spans = self.spans[span.to_agent, span.priority, target]
+        _subtract(self.unfinished, span.to_agent, spans.pop(span))
         if not spans:
             del self.spans[span.to_agent, span.priority, target]
 
@@ -88,7 +94,7 @@ class WorkBacklog:
             return UNLIMITED_PREFETCH
         # The current period may have only just begun, so take the better of this period and the previous one.
         finished = max(self.finished[agent_id], self._finished_last_period[agent_id])
-        prefetch = min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH)
+        prefetch = min(max(2 * finished, MIN_PREFETCH * self._concurrency_of(agent_id)), MAX_PREFETCH)
         return prefetch - self.work_of(agent_id)
 
     def least_busy(self, members: Iterable[int]) -> int | None:
