@@ -275,8 +275,7 @@ class DurableInbox:
         """Tell a sender which sequences it must keep, so that they cannot fill the shared inbox. Returns them."""
         full_accounts = self.letter_limit.full_accounts
         declined: dict[SequenceKey, None] = {}
-        is_own = node_id == self._runtime.node_id
-        for stored, _ in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
+        for stored, _ in self._deduplicator.spans_of(node_id, batch):
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
             # A paused agent's first batch is stored, because only a sequence with messages can release work to others.
             is_backed_up = stored.to_agent in full_accounts and self._has_unended(sequence)
@@ -1009,12 +1008,8 @@ class Deduplicator:
         """
         first_new_numbers: FirstNewNumbers = []
         new_spans: list[StoredSpan] = []
-        is_own = node_id == self._runtime.node_id
-        locator = self._locator
-        wall_ms = self._runtime.wall_ms()
-        spans = spans_of(batch, node_id, wall_ms, locator.may_send, locator.concurrency_of, is_own=is_own)
         # ``after`` is the number of the message that precedes the span at its sender.
-        for stored, after in spans:
+        for stored, after in self.spans_of(node_id, batch):
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
             if stored.to_agent in refused:
                 self._acks.add_refused(sequence)
@@ -1050,6 +1045,12 @@ class Deduplicator:
             if not is_duplicate:
                 new_spans.append(stored)
         return first_new_numbers, new_spans
+
+    def spans_of(self, node_id: str, batch: DurableBatch) -> Iterator[tuple[StoredSpan, int]]:
+        locator = self._locator
+        is_own = node_id == self._runtime.node_id
+        wall_ms = self._runtime.wall_ms()
+        return spans_of(batch, node_id, wall_ms, locator.may_send, locator.concurrency_of, is_own=is_own)
 
     def _detect_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
         """Return whether a span must wait for new numbers. A new conflict is recorded, and reported to the sender."""
