@@ -12,4 +12,5 @@ def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
     By default, ``inspect`` evaluates them all at once. That fails for a class that is defined later, and for a name
     that is imported under ``TYPE_CHECKING``.
     """
-    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)  # noqa: TID251
+    unevaluated = annotationlib.Format.FORWARDREF
+    return inspect.signature(function, annotation_format=unevaluated)  # noqa: TID251  # the one permitted call

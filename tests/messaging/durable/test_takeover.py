@@ -12,7 +12,8 @@ from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
-from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
+from zmesh.messaging.durable.stalls import STUCK_S, WAITING_S
+from zmesh.messaging.durable.takeover import UNATTENDED_S
 from zmesh.messaging.protocol.durable.codec import DurableBatchAck
 from zmesh.messaging.protocol.durable.receiver import ISOLATION_S
 

@@ -75,7 +75,7 @@ class Mailboxes(dict[int, Mailbox]):
     async def wait_for_turns(self, mailbox: Mailbox) -> None:
         """Wait until a handler that blocks the event loop has begun the messages that are in its backlog now."""
         end = mailbox.delivered
-        while mailbox.is_waiting_for_turn and mailbox.delivered - mailbox.queued < end:  # noqa: ASYNC110
+        while mailbox.is_waiting_for_turn and mailbox.delivered - mailbox.queued < end:  # noqa: ASYNC110  # no event
             await asyncio.sleep(TURNS_POLL_S)
 
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 import zmesh
-from tests.support.directed import directed
+from tests.support.directed import directed, ephemeral
 from tests.support.meshes import simulated
 
 EMBED = zmesh.Capability("embed")
@@ -118,6 +118,22 @@ async def test_backlog_survives_a_kill_of_its_sender(mesh):
     await worker.agent(capabilities=["embed"], handler=recorder(started))
     await mesh.until(lambda: len(started) >= 40, 10)
     assert started == list(range(40))
+
+
+@directed
+async def test_backlog_of_an_ephemeral_sender_waits_on_a_permanent_machine(mesh):
+    server = await mesh.node("server")
+    container = await ephemeral(mesh)
+    sender = await container.agent(1)
+    for first in range(0, 60, 20):
+        await container.call(send_all, sender, range(first, first + 20))
+    mesh.kill(container.name)
+    await asyncio.sleep(5)
+
+    started = []
+    await server.agent(capabilities=["embed"], handler=recorder(started))
+    await mesh.until(lambda: len(started) >= 60, 10)
+    assert started == list(range(60))
 
 
 @simulated
@@ -280,3 +296,37 @@ async def test_drained_worker_hands_over_the_work_of_a_sender_that_has_gone(mesh
     await worker.leave_network()
     await mesh.simulation.until(lambda: len(drained + others) >= 100, 60)
     assert drained + others == list(range(100))
+
+
+@simulated
+async def test_drained_node_hands_over_the_work_that_it_has_sent_to_itself(mesh):
+    drained, others = [], []
+    node = await start_worker(mesh, "drained", drained)
+    receipts = await send_all(await node.register_agent(1), range(100))
+    await start_worker(mesh, "other", others)
+
+    assert not await node.drain(timeout_s=5)
+    receipts += await send_all(await node.register_agent(), range(100, 110))
+    await all_handled(receipts)
+    assert len(drained) < 10
+    assert drained + others == list(range(110))
+
+
+@directed
+async def test_ephemeral_worker_does_not_repeat_a_message_that_has_overtaken_held_work(mesh):
+    intake = await mesh.node("intake")
+    started = []
+    container = await ephemeral(mesh, "old")
+    await container.agent(2, ["embed"], handler=recorder(started, 1))
+    sender = await intake.agent(1)
+    await intake.call(send_all, sender, range(3), wait_for_ready=True)
+    await mesh.until(lambda: started, 5)
+    await container.call(container.network.drain)
+    await intake.call(send_all, sender, [-1], 2)
+    await asyncio.sleep(2)
+    await container.leave()
+
+    successor = await ephemeral(mesh, "new")
+    await successor.agent(2, ["embed"], handler=recorder(started))
+    await asyncio.sleep(30)
+    assert started == [0, -1, 1, 2]

@@ -24,6 +24,8 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from msgspec.structs import replace
+
 from zmesh.base.model import Capability
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
@@ -356,8 +358,9 @@ class QueueBacklogs:
             backlog = self.all[stored.to_agent, stored.priority]
             affected[backlog] = None
             backlog.cursors.clear()
-            detail = "the message's TTL expired while it waited for a worker"
-            self._shipper.lose(sent_span(stored), stored, LossCause.EXPIRED, "expired", detail)
+            detail = f"the message's TTL expired while it waited for a worker of {backlog.target.name!r}"
+            # The backlog's made-up id would mean nothing in the log.
+            self._shipper.lose(sent_span(stored), replace(stored, to_agent=0), LossCause.EXPIRED, "expired", detail)
             self.remove(backlog, stored)
         for backlog in affected:
             if backlog.count:
