@@ -152,6 +152,8 @@ test "topics retain values, and deliver a failed durable event again" {
     try network.fail(failed, "out of boxes");
     const again = try network.receive(arena, patience_ms);
     try expectString(failed.item.event.message_id, again.item.event.message_id);
+    try expectString(failed.item.event.message_id, again.item.event.durable_id);
+    try std.testing.expectEqual(2, again.item.event.attempt);
     try network.ack(again);
 
     for ([_][]const u8{ "cleared", "kept" }) |key| try network.publish("zig.limit", .{ .json = "21" }, .{ .key = key, .retain = true, .ttl_s = 600 });

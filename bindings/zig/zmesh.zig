@@ -80,6 +80,10 @@ pub const AgentMessage = struct {
     /// The node sets the id, and the timestamp in milliseconds since the epoch.
     message_id: []const u8 = "",
     timestamp: u64 = 0,
+    /// A received durable message has this unique id, which is the same each time that it is delivered.
+    durable_id: []const u8 = "",
+    /// Which delivery of a durable message this is. It is 1 for other messages.
+    attempt: u64 = 1,
 };
 
 pub const AgentNode = struct {
@@ -113,8 +117,8 @@ pub const DistributedState = struct {
     }
 };
 
-/// A durable event has the same `message_id` each time that it is delivered.
-pub const Event = struct { topic: []const u8, key: []const u8, payload: Payload, message_id: []const u8 };
+/// A durable event has the same `durable_id` each time that it is delivered, and `attempt` counts its deliveries.
+pub const Event = struct { topic: []const u8, key: []const u8, payload: Payload, message_id: []const u8, durable_id: []const u8 = "", attempt: u64 = 1 };
 
 /// A durable event is stored until it is acknowledged. A retained one is kept for later subscribers, for `ttl_s`.
 pub const PublishOptions = struct { key: []const u8 = "", durable: bool = false, retain: bool = false, ttl_s: ?f64 = null };
@@ -410,7 +414,8 @@ pub const AgentNetwork = struct {
         return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return }}, payload, .{ .session = delivery.session });
     }
 
-    /// Reports that an item could not be handled. A durable one is delivered again.
+    /// Reports that an item could not be handled. A durable one is delivered again, unless the reason begins with
+    /// "InvalidArguments: ", which makes it a dead letter.
     pub fn fail(self: *AgentNetwork, delivery: Delivery, reason: []const u8) Error!void {
         return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return, .@"error" = reason }}, null, .{ .session = delivery.session });
     }
@@ -890,6 +895,8 @@ const Item = struct {
     value: Value = .null,
     from: u64 = 0,
     message_id: []const u8 = "",
+    durable_id: []const u8 = "",
+    attempt: u64 = 1,
     message_type: MessageType = .command,
     priority: MessagePriority = .normal,
     ttl_ms: u64 = 0,
@@ -914,7 +921,7 @@ const Item = struct {
     }
 
     fn content(self: Item, arena: Allocator, agent_id: u64) Error!@FieldType(Delivery, "item") {
-        if (self.topic) |topic| return .{ .event = .{ .topic = topic, .key = self.key, .payload = try self.payload(arena), .message_id = self.message_id } };
+        if (self.topic) |topic| return .{ .event = .{ .topic = topic, .key = self.key, .payload = try self.payload(arena), .message_id = self.message_id, .durable_id = self.durable_id, .attempt = self.attempt } };
         const kind = self.kind orelse return .{ .state = try self.state(arena, self.key, .eventual) };
         return .{ .message = .{
             .from_agent = self.from,
@@ -925,6 +932,8 @@ const Item = struct {
             .ttl = self.ttl_ms,
             .message_id = self.message_id,
             .timestamp = self.timestamp,
+            .durable_id = self.durable_id,
+            .attempt = self.attempt,
         } };
     }
 };

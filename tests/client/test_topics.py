@@ -284,6 +284,30 @@ def test_durable_event_is_kept_until_it_is_handled(api, node):
 
 
 @attached
+def test_loop_sees_the_attempt_and_rejects_a_durable_event(api, node):
+    topic = api.topic("orders", int)
+    attempts = []
+
+    def fail_with(error):
+        with topic.subscribe(queue="billing", durable=True) as events:
+            attempts.append(events.receive(PATIENCE_S).attempt)
+            raise error
+
+    with topic.subscribe(queue="billing", durable=True):
+        pass
+    wait_until_unsubscribed(node)
+    for order in range(2):
+        topic.publish(order, durable=True)
+    for error in (KeyError("busy"), zmesh.InvalidArguments("no such order")):
+        with pytest.raises(type(error)):
+            fail_with(error)
+        wait_until_unsubscribed(node)
+    with topic.subscribe(queue="billing", durable=True) as events:
+        event = events.receive(PATIENCE_S)
+    assert (attempts, event.value) == ([1, 2], 1)
+
+
+@attached
 @pytest.mark.parametrize("durable", [False, True])
 def test_queue_member_needs_one_round_trip_per_event(api, monkeypatch, durable):
     taken = []

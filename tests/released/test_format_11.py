@@ -66,6 +66,7 @@ async def check_messages_of_the_container(bank, message_ids):
     await until(lambda: len(messages) >= 2, "both messages have arrived")
     assert [message.payload for message in messages] == [b"received", b"waiting"]
     assert [message.message_id for message in messages] == message_ids
+    assert [message.durable_id for message in messages] == message_ids
     assert {message.sender_node for message in messages} == {"web"}
 
 

@@ -523,6 +523,7 @@ def _letter_row(letter: DeadLetter) -> list[str]:
     return [
         str(letter.letter),
         clock_time(letter.failed_ms),
+        f"message {payload_text(letter.message_id.encode())}",
         f"to agent {letter.to_agent}",
         f"from agent {letter.from_agent} on {letter.from_node or 'this node'}",
         f"{letter.payload_bytes:,} bytes",
@@ -535,6 +536,7 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
     return {
         "letter": letter.letter,
         "message_id": letter.message_id,
+        "durable_id": letter.durable_id,
         "to_agent": letter.to_agent,
         "from_agent": letter.from_agent,
         "from_node": letter.from_node,

@@ -149,7 +149,11 @@ async def send(
             await receipt.delivered(context.timeout_s)
             outcome = f"delivered {len(payload):,} bytes to {name}"
     line = f"{outcome}, as message {receipt.message_id}"
-    yield Report("sent", [line], {"to": name, "message_id": receipt.message_id})
+    yield Report("sent", [line], {"to": name, **_ids_of(receipt)})
+
+
+def _ids_of(receipt: zmesh.Receipt) -> dict[str, object]:
+    return {"message_id": receipt.message_id, "durable_id": receipt.durable_id or None}
 
 
 @network_command(
@@ -312,7 +316,7 @@ async def publish(
         if not durable:
             await receipt.delivered(context.timeout_s)
     line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
-    yield Report("published", [line], {"message_id": receipt.message_id, "group": group})
+    yield Report("published", [line], {**_ids_of(receipt), "group": group})
 
 
 async def _replay(context: CommandContext, data: bytes, name: str, speed: float, options: PublishOptions) -> Report:
@@ -661,7 +665,7 @@ def _journals_of_stopped_nodes(settings: ClientSettings, node: str | None) -> di
 @network_command(
     "why",
     "explain what happened to a message, given its id",
-    Argument("message_id", "the message id, from 'zmesh send' or from a receipt", "ID"),
+    Argument("message_id", "the message id or durable id, from 'zmesh send' or from a receipt", "ID"),
     Argument("--node", "search only the stored messages of this stopped node", "NAME"),
     on_disk=why_on_disk,
 )

@@ -259,6 +259,8 @@ def message_report(message: AgentMessage) -> Report:
         "retained": message.retained,
         "message_type": message.message_type.name.lower(),
         "message_id": message.message_id,
+        "durable_id": message.durable_id or None,
+        "attempt": message.attempt,
         "priority": message.priority.name.lower(),
         **value_fields(message),
     }

@@ -10,7 +10,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.errors import ConcurrentWrites, HandledElsewhere, NetworkError, Refused, StoreFull, http_status
+from zmesh.base.model import AgentMessage
+from zmesh.errors import (
+    ConcurrentWrites,
+    HandledElsewhere,
+    InvalidArguments,
+    NetworkError,
+    Refused,
+    StoreFull,
+    http_status,
+)
 
 # An overloaded gateway tells clients to retry after this many seconds, unless it has a better estimate.
 BUSY_S: Final = 1
@@ -64,6 +73,14 @@ class ExternalWorkerLost(HandledElsewhere):
 
 class ClientError(HandledElsewhere):
     """An error that a handler of the client has raised. Its text has the form ``NAME: MESSAGE``."""
+
+
+def error_of_handler(message: AgentMessage, reported: str) -> Exception:
+    """The exception for a client's report that it has failed to handle a message. A durable one can be rejected."""
+    name, _, text = reported.partition(": ")
+    if message.is_durable and name == InvalidArguments.__name__:
+        return InvalidArguments(text)
+    return ClientError(reported)
 
 
 # Clients compare the field ``error`` of a response with these names, so they are part of the API.

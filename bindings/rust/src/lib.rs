@@ -308,6 +308,11 @@ impl<T> Delivery<T> {
         self.receipt.settle(json!({}), self.timeout).await
     }
 
+    /// Reports that the item is invalid. A durable one becomes a dead letter at once, without further attempts.
+    pub async fn reject(self, reason: &str) -> Result<()> {
+        self.receipt.settle(json!({ "error": format!("InvalidArguments: {reason}") }), self.timeout).await
+    }
+
     /// Answers a request, and acknowledges it.
     pub async fn reply(self, payload: Payload) -> Result<()> {
         self.receipt.settle(payload.add_to(json!({})), self.timeout).await

@@ -168,6 +168,16 @@ pub struct AgentMessage {
     /// The node sets the id, and the timestamp in milliseconds since the epoch.
     pub message_id: String,
     pub timestamp: u64,
+    /// A received durable message has this unique id, which is the same each time that it is delivered.
+    #[serde(default)]
+    pub durable_id: String,
+    /// Which delivery of a durable message this is. It is 1 for other messages.
+    #[serde(default = "first_attempt")]
+    pub attempt: u64,
+}
+
+fn first_attempt() -> u64 {
+    1
 }
 
 impl AgentMessage {
@@ -195,6 +205,8 @@ impl AgentMessage {
             durable: false,
             message_id: text(&item["message_id"]),
             timestamp: number(&item["timestamp"]),
+            durable_id: text(&item["durable_id"]),
+            attempt: item["attempt"].as_u64().unwrap_or_else(first_attempt),
         }
     }
 
@@ -304,14 +316,25 @@ pub struct Event {
     pub topic: String,
     pub key: String,
     pub payload: Payload,
-    /// A durable event has the same id each time that it is delivered.
     pub message_id: String,
+    /// A durable event has this id, which is the same each time that it is delivered.
+    #[serde(default)]
+    pub durable_id: String,
+    /// Which delivery of a durable event this is. It is 1 for other events.
+    #[serde(default = "first_attempt")]
+    pub attempt: u64,
 }
 
 impl Event {
     pub(crate) fn read(item: &Value) -> Self {
-        let message_id = text(&item["message_id"]);
-        Self { topic: text(&item["topic"]), key: text(&item["key"]), payload: Payload::read(item), message_id }
+        Self {
+            topic: text(&item["topic"]),
+            key: text(&item["key"]),
+            payload: Payload::read(item),
+            message_id: text(&item["message_id"]),
+            durable_id: text(&item["durable_id"]),
+            attempt: item["attempt"].as_u64().unwrap_or_else(first_attempt),
+        }
     }
 }
 

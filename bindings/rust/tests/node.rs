@@ -225,8 +225,16 @@ fn topics_retain_values_and_deliver_a_dropped_durable_event_again() {
             .await?;
         let dropped = orders.receive(PATIENCE).await?.item.clone();
         let again = orders.receive(PATIENCE).await?;
-        assert_eq!(again.item, dropped);
-        again.ack().await
+        assert_eq!((&dropped.durable_id, dropped.attempt), (&dropped.message_id, 1));
+        assert_eq!(again.item, Event { attempt: 2, ..dropped });
+        again.reject("no such order").await?;
+
+        network
+            .publish("rust.orders", Payload::bytes("2"), PublishOptions { durable: true, ..Default::default() })
+            .await?;
+        let next = orders.receive(PATIENCE).await?;
+        assert_eq!((&next.payload, next.attempt), (&Payload::bytes("2"), 1));
+        next.ack().await
     });
 }
 

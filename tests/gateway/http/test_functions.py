@@ -92,7 +92,9 @@ async def test_a_timeout_names_the_function_but_no_agent_or_node(desk):
 @at_desk
 async def test_a_function_can_be_sent_its_arguments_durably(desk):
     token = await open_shop(desk)
-    assert (await desk.call("POST", "/v1/send/label?durable=true&until=handled", token, b'{"name": "a"}'))[0] == 202
+    status, content = await desk.call("POST", "/v1/send/label?durable=true&until=handled", token, b'{"name": "a"}')
+    sent = json.loads(content)
+    assert (status, sent["durable_id"]) == (202, sent["message_id"])
 
 
 @at_desk

@@ -494,3 +494,31 @@ async def test_the_types_name_what_there_is() -> None:
     """
     there = await node(program.replace("PATH", json.dumps(str(LIBRARY))))
     assert typed == there
+
+
+@in_loop
+async def test_javascript_sees_both_ids_and_the_attempt_and_rejects_a_durable_message(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const { promise, resolve } = Promise.withResolvers();
+        const seen = [];
+        function handler({ text, details, durableId, attempt }) {
+          if (text === "last") return resolve();
+          seen.push([details.message_id, durableId, attempt]);
+          throw Object.assign(new Error("no text"), { name: attempt === 1 ? "Error" : "InvalidArguments" });
+        }
+        const mesh = await connect({ ...WHERE, agentId: "3", details: true, handler });
+        const receipt = await mesh.send("3", "first", { durable: true, messageId: "mine" });
+        await mesh.send("3", "last", { durable: true });
+        await promise;
+        console.log(JSON.stringify([receipt, seen]));
+        mesh.close();
+    """.replace("PATH", json.dumps(str(LIBRARY)))
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        async with serving(network, ServerSettings()) as url:
+            receipt, seen = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
+        letter, *_ = await network.dead_letters()
+    assert receipt == {"messageId": "mine", "durableId": letter.durable_id}
+    assert seen == [["mine", letter.durable_id, attempt] for attempt in (1, 2)]
+    assert letter.error == "zmesh.InvalidArguments: no text"

@@ -92,6 +92,18 @@ async def test_an_agent_is_listed_exchanges_messages_and_goes_with_its_connectio
     await agent.call("send", to="plan", value=[7], durable=True)
     back = await anext(python)
     assert (back.payload, back.encoding, back.is_durable) == (b"[7]", Encoding.JSON, True)
+    await agent.call("send", to="plan", value=1, message_id="plain", timestamp=5)
+    back = await anext(python)
+    assert (back.message_id, back.timestamp) == ("plain", 5)
+    sent = await agent.call("send", to="translate", value=1, durable=True, message_id="own")
+    assert (sent["message_id"], sent["durable_id"] != "own") == ("own", True)
+    for attempt, error in enumerate(["OSError: busy", "InvalidArguments: no text"], 1):
+        got = await agent.item()
+        assert got.items() >= (sent | {"attempt": attempt}).items()
+        await agent.call("ack", id=got["id"], error=error)
+    await until(lambda: network.losses(), "the message is a dead letter")
+    (letter,) = await network.dead_letters()
+    assert (letter.message_id, letter.attempts, letter.error) == ("own", 2, "zmesh.InvalidArguments: no text")
     await agent.call("send", to="1", value=1, ttl_ms=30_000, message_type=4)
     back = await anext(python)
     assert (back.message_type, back.ttl > 0) == (MessageType.HEARTBEAT, True)
@@ -233,8 +245,7 @@ async def test_bad_ids_and_fields_are_refused(front):
     assert await other.register(id=str(2**64 - 1)) == {"registered": str(2**64 - 1)}
     for service, arguments in ("send", {"to": 3}), ("request", {"to": 3}), ("broadcast", {}), ("put", {"key": "k"}):
         assert "not registered on this connection" in await other.call(service, value=1, **arguments, **{"from": 3})
-    assert "cannot set 'message_id'" in await agent.call("send", to=3, value=1, durable=True, message_id="x")
-    assert "cannot set 'message_id'" in await agent.call("send", to="count", value=1, timestamp=1)
+    assert "cannot set 'timestamp'" in await agent.call("send", to=3, value=1, durable=True, timestamp=1)
     assert "$.priority" in await agent.call("send", to=3, value=1, priority=9)
     assert "MDPC02" in await front.program().ask("zmesh.register", {})
 

@@ -90,13 +90,14 @@ async def test_a_durable_event_is_handled_when_it_is_acknowledged_and_repeated_a
     assert await program.read() == {"topic": "orders", "value": 0}
     (receipt,) = await publish(desk, [1])
     first = await program.read()
-    assert first == {"topic": "orders", "value": 1, "id": first["id"], "message_id": receipt.message_id}
+    ids = {"id": first["id"], "message_id": receipt.message_id, "durable_id": receipt.durable_id}
+    assert first == {"topic": "orders", "value": 1, "attempt": 1, **ids}
     with pytest.raises(zmesh.RequestTimeout):
         await receipt.handled(100)
     program.request("zmesh.ack", id=first["id"], error="the printer is jammed")
     assert await program.read() is True
     second = await program.read()
-    assert second["message_id"] == receipt.message_id
+    assert (second["durable_id"], second["attempt"]) == (receipt.durable_id, 2)
     program.request("zmesh.ack", id=first["id"])
     assert await program.read() is False
     program.is_open = False  # The acknowledgement is read only after its program has exited.

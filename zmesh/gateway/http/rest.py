@@ -56,7 +56,7 @@ from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
 from zmesh.gateway.limits import PayloadReservation
-from zmesh.gateway.services.agents import checked_destination
+from zmesh.gateway.services.agents import checked_destination, durable_fields
 from zmesh.gateway.services.functions import (
     call_function,
     function_at,
@@ -239,10 +239,11 @@ class SendParams(ChoiceParams, frozen=True):
     ] = 0
 
 
-class Sent(msgspec.Struct, frozen=True):
+class Sent(msgspec.Struct, frozen=True, omit_defaults=True):
     """A message that was sent."""
 
     message_id: str  # This id can be passed to ``zmesh why``.
+    durable_id: Annotated[str, Meta(description="the unique id of the send, if the message is durable")] = ""
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -390,7 +391,7 @@ async def send(request: Request, params: SendParams) -> Response:
         await while_connected(request, receipt.delivered(params.timeout_s))
     elif params.until == "handled":
         await while_connected(request, receipt.handled(params.timeout_s))
-    return json_response(Sent(receipt.message_id), 202)
+    return json_response(Sent(receipt.message_id, receipt.durable_id), 202)
 
 
 # -- groups ------------------------------------------------------------------------------------------------------------
@@ -434,6 +435,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
     format: Annotated[Format, Meta(description="how the publisher has encoded the payload")] = "bytes"
     value: Annotated[Any, Meta(description="the decoded payload, unless its format is bytes")] = None
     value_error: Annotated[str, Meta(description="why the payload could not be decoded")] = ""
+    durable_id: Annotated[str, Meta(description="the id of a durable message, the same in each redelivery")] = ""
+    attempt: Annotated[int, Meta(description="which delivery of a durable message this is")] = 1
 
 
 class Missed(msgspec.Struct, frozen=True):
@@ -454,7 +457,7 @@ async def publish(request: Request, params: PublishParams) -> Response:
     encoding = _encoding_of(request, payload)
     network = gateway_of(request).network
     receipt = await publish_payload(network, agent, group, payload, encoding, params.key, options, priority)
-    return json_response(Sent(receipt.message_id), 202)
+    return json_response(Sent(receipt.message_id, receipt.durable_id), 202)
 
 
 @operation("POST", "/v1/clear_retained/{group:path}", EventKeyParams, None)
@@ -517,6 +520,7 @@ def _message_fields(message: AgentMessage) -> dict[str, object]:
         "group": message.group,
         "key": message.key,
         "retained": message.retained,
+        **durable_fields(message),
         **payload_fields(message.payload),
         **value_fields(message),
     }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from zmesh.base.model import (
     UNREACHABLE_KEY,
@@ -142,8 +142,8 @@ async def send_message(
         )
 
     # What remains is a broadcast, or a message with its own id or timestamp. Both need a complete ``AgentMessage``.
-    if durable or isinstance(to, Capability):
-        raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
+    if durable and fields.timestamp is not None:
+        raise UsageError("a durable message cannot set 'timestamp', because it gets the time at which it is stored")
     message = AgentMessage(
         sender.agent_id, to, payload, kind, ttl=fields.ttl_ms, priority=fields.priority, encoding=encoding
     )
@@ -151,7 +151,20 @@ async def send_message(
         message.message_id = fields.message_id
     if fields.timestamp is not None:
         message.timestamp = fields.timestamp
-    return await rights.network.send_message(message)
+    return await rights.network.send_message(message, durable=durable)
+
+
+def receipt_fields(receipt: Receipt) -> dict[str, str]:
+    """The ids of a sent message."""
+    fields = {"message_id": receipt.message_id}
+    if receipt.durable_id:
+        fields["durable_id"] = receipt.durable_id
+    return fields
+
+
+def durable_fields(message: AgentMessage) -> dict[str, Any]:
+    """The fields that only a durable message has."""
+    return {"durable_id": message.durable_id, "attempt": message.attempt} if message.durable_id else {}
 
 
 def message_details(message: AgentMessage) -> dict[str, object]:

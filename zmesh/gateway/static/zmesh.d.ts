@@ -44,6 +44,10 @@ export class Message<T = any> extends Content {
   readonly timeoutMs: number | null;
   /** Of a stream: how many items the requester has already. */
   readonly offset: number;
+  /** The unique id of a durable message, which is the same in each redelivery; "" for any other. */
+  readonly durableId: string;
+  /** Which delivery of a durable message this is, from 1. Throw an error named "InvalidArguments" to end the retries. */
+  readonly attempt: number;
   /** Present with the option `details` of `connect`. */
   readonly details?: { message_id: string; message_type: number; priority: number; timestamp: number; ttl_ms: number };
   /** Aborted when nobody waits any more; undefined for what is published. */
@@ -135,14 +139,20 @@ export interface MessageOptions extends Pick<Route, "priority"> {
   ttlMs?: number;
   /** A number of Python's `MessageType`. */
   messageType?: number;
-  /** The id and the timestamp cannot be set for a message that is durable, or goes to a capability. */
   messageId?: string;
+  /** It cannot be set for a durable message. */
   timestamp?: number;
 }
 
 export interface SendOptions extends Route, MessageOptions {
   /** Keep it on the disk of the gateway's node until it is handled. */
   durable?: boolean;
+}
+
+export interface Receipt {
+  messageId: string;
+  /** The unique id of the send, if the message is durable. */
+  durableId?: string;
 }
 
 export interface PublishOptions {
@@ -157,7 +167,7 @@ export interface PublishOptions {
 
 export interface Topic<T> {
   /** Publish any value as JSON, including a string or null. */
-  publish(value: T, options?: PublishOptions): Promise<{ messageId: string }>;
+  publish(value: T, options?: PublishOptions): Promise<Receipt>;
   /** Receive messages, like `Mesh.join`. Returns a function that ends the subscription. */
   subscribe(listener: (message: Message<T>) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
   /** Remove the retained value of a key. */
@@ -240,16 +250,16 @@ export class Mesh extends EventTarget {
 
   request(to: string, content?: Payload, options?: RequestOptions): Promise<Answer>;
   stream(to: string, content?: Payload, options?: StreamOptions): AsyncGenerator<Content, void, undefined>;
-  send(to: string, content?: Payload, options?: SendOptions): Promise<{ messageId: string }>;
+  send(to: string, content?: Payload, options?: SendOptions): Promise<Receipt>;
   /** Send to every other agent of the mesh. */
-  broadcast(content?: Payload, options?: MessageOptions): Promise<{ messageId: string }>;
+  broadcast(content?: Payload, options?: MessageOptions): Promise<Receipt>;
 
   /** Serve a function that any program of the mesh can call. Returns a function that stops serving it. */
   serve<A = any>(name: string, run: (args: A, call: Message) => unknown, options?: ServeOptions): Promise<() => Promise<void>>;
 
   /** A group whose messages are values, as with `mesh.topic` in Python. */
   topic<T = any>(name: string): Topic<T>;
-  publish(group: string, content?: Payload, options?: PublishOptions): Promise<{ messageId: string }>;
+  publish(group: string, content?: Payload, options?: PublishOptions): Promise<Receipt>;
   /** Remove the retained value of a group and key. */
   clearRetained(group: string, options?: { key?: string }): Promise<void>;
   /** Returns a function that leaves the group. */

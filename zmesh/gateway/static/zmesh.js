@@ -173,6 +173,8 @@ export class Message extends Content {
     this.retained = op.retained ?? false;
     this.timeoutMs = op.timeout_s === undefined ? null : op.timeout_s * 1000;
     this.offset = op.offset ?? 0;
+    this.durableId = op.durable_id ?? "";
+    this.attempt = op.attempt ?? 1;
     this.signal = signal;
     this.format = op.format ?? "bytes";
     if (op.details) this.details = op.details;
@@ -777,7 +779,7 @@ export class Mesh extends EventTarget {
     const fields = { ttl_ms: ttlMs, message_type: messageType, message_id: messageId, timestamp };
     const op = { ...start, ...messageOf(content), ...routeOf(route), ...fields };
     const done = await this.#session.call(op).ended;
-    return { messageId: done.message_id };
+    return receiptOf(done);
   }
 
   // -- functions --
@@ -823,7 +825,7 @@ export class Mesh extends EventTarget {
     const { key, durable, priority, retain, ttlMs } = checked("publish", options);
     const terms = { key, durable, priority: PRIORITIES[priority] ?? priority, retain, ttl_s: seconds(ttlMs) };
     const done = await this.#session.call({ op: "publish", group, ...content, ...terms }).ended;
-    return { messageId: done.message_id };
+    return receiptOf(done);
   }
 
   async clearRetained(group, options) {
@@ -1069,6 +1071,11 @@ export class Mesh extends EventTarget {
 
 const PRIORITIES = { low: 0, normal: 1, high: 2, critical: 3 };
 const seconds = (ms) => (ms === undefined ? undefined : ms / 1000);
+
+/** The ids of a sent message. */
+function receiptOf({ message_id: messageId, durable_id: durableId }) {
+  return durableId ? { messageId, durableId } : { messageId };
+}
 
 /** The fields of all that goes to an agent. */
 function routeOf({ timeoutMs, idleTimeoutMs, priority, choice, key }) {

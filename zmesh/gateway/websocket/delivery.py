@@ -16,7 +16,7 @@ from zmesh import Agent, AgentMessage, Encoding, InvalidArguments, MessagePriori
 from zmesh.base.model import encoded_answer
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.authorization import Caller, act_to_join
-from zmesh.frontend.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
+from zmesh.frontend.errors import GONE, ClientError, ClientGone, ExternalWorkerLost, error_of_handler
 from zmesh.frontend.events import BurstPool
 from zmesh.frontend.topics import is_event
 from zmesh.gateway.services import agents
@@ -97,10 +97,10 @@ class WorkTable:
         self.abort(failed.id or 0, f"{failed.error}: {failed.text}" if failed.text else failed.error)
 
     def abort(self, work_id: int, reason: str) -> None:
-        """Make the handler that waits for this work raise ``ClientError``."""
+        """Make the handler that waits for this work raise an error."""
         work = self._works.get(work_id)
         if work is not None:
-            work.end(error=ClientError(reason))
+            work.end(error=error_of_handler(work.message, reason))
 
     def close(self) -> None:
         for work in list(self._works.values()):
@@ -394,6 +394,7 @@ class ClientReceiver:
                 offset=message.offset,
                 subscription=subscription,
                 details=agents.message_details(message) if self.wants_details else None,
+                **agents.durable_fields(message),
                 **format_fields(self._buffer.codec, message),
             )
         )

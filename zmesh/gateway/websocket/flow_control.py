@@ -23,7 +23,7 @@ from zmesh import AgentMessage, Encoding, MessagePriority, UsageError
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.errors import GONE, ClientGone
 from zmesh.frontend.events import BurstPool, BurstQuota
-from zmesh.gateway.services.agents import message_details
+from zmesh.gateway.services.agents import durable_fields, message_details
 from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, MissedOp, PublishedOp, format_fields
 
 # A client's buffer is full at this size. Senders then wait, and published messages go to its backlog.
@@ -395,12 +395,13 @@ class PublishedOpCache:
     """Encodes published messages once for all clients, which share the memory."""
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[str, str, bytes, bool, bool, bool], Line] = {}
+        self._lines: dict[tuple[str, str, bytes, bool, int, bool, bool], Line] = {}
         self._size = 0
 
     def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False, with_details: bool = False) -> Line:
         """The encoded form of a published message. ``is_newest`` marks one for a subscription with ``newest``."""
-        key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest, with_details
+        attempt = message.attempt
+        key = codec.subprotocol, message.message_id, message.payload, message.retained, attempt, is_newest, with_details
         line = self._lines.get(key)
         if line is None:
             text, data = content_of(message.payload)
@@ -415,6 +416,7 @@ class PublishedOpCache:
                     message.retained,
                     is_newest,
                     details=message_details(message) if with_details else None,
+                    **durable_fields(message),
                     **format_fields(codec, message),
                 )
             )

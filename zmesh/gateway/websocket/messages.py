@@ -97,6 +97,9 @@ class _WithValue(_Op, kw_only=True):
     value_error: str = ""
     # The message's remaining fields are included if the client has asked for details in ``hello``.
     details: dict[str, object] | None = None
+    # Only a durable message has these two: the unique id of its send, and the number of its delivery, from 1.
+    durable_id: str = ""
+    attempt: int = 0
 
 
 # -- start of a connection ---------------------------------------------------------------------------------------------
@@ -228,6 +231,8 @@ class DoneOp(_Op):
     message_id: str = ""
     # The answer to ``token`` has the remaining lifetime of the new token.
     expires_in_s: float | None = None
+    # A durable message also has this id, which is unique for each send.
+    durable_id: str = ""
 
 
 class ErrorOp(_Op):

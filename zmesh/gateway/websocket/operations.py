@@ -225,7 +225,7 @@ class ClientSender:
         durable = isinstance(request, op.SendOp) and request.durable
         sender = await self._current_agent()
         receipt = await agents.send_message(self._caller, sender, to, payload, encoding, request, durable=durable)
-        return op.DoneOp(request.id, receipt.message_id)
+        return op.DoneOp(request.id, receipt.message_id, durable_id=receipt.durable_id)
 
     async def publish(self, request: op.PublishOp) -> Reply:
         await prepare_publish(self._caller, request.group)
@@ -236,7 +236,7 @@ class ClientSender:
         receipt = await publish_payload(
             self._caller.network, sender, request.group, payload, encoding, request.key, options, request.priority
         )
-        return op.DoneOp(request.id, receipt.message_id)
+        return op.DoneOp(request.id, receipt.message_id, durable_id=receipt.durable_id)
 
     async def clear_retained(self, request: op.ClearRetainedOp) -> Reply:
         await clear_retained(self._caller, request.group, request.key)

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from zmesh import Encoding, MessageType, NetworkError, Overflow
 from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.frontend.events import BufferedMessage, BurstPool, EventBuffer
-from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
+from zmesh.gateway.services.agents import durable_fields, mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
@@ -118,6 +118,7 @@ class ZeromqAgent:
             return {"missed": entry}
         message = entry.message
         fields = message_fields(message, encoding, is_raw=self._is_raw) | message_details(message)
+        fields |= durable_fields(message)
         if message.to_agent is None:
             return {"kind": "broadcast", **fields}
         kind = "request" if message.message_type is MessageType.QUERY else "message"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from zmesh import AgentMessage, Encoding, Overflow
 from zmesh.frontend.topics import ClientFeed, is_event
+from zmesh.gateway.services.agents import durable_fields
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
 from zmesh.serialization.encoding import write
 from zmesh.topics.backend import SubscribeOptions
@@ -121,6 +122,7 @@ class ZeromqSubscription:
                     event["key"] = message.key
                 if arguments.ack and entry.outcome is not None:
                     event |= {"id": entry.number, "message_id": message.message_id}
+                event |= durable_fields(message)
                 await send_part(write(event, as_json))
                 if not arguments.ack:
                     # The event counts as handled now. The feed remembers a durable one until the client confirms it.

@@ -39,7 +39,7 @@ from zmesh import (
 from zmesh.base.model import AgentMessage, encoded_answer
 from zmesh.base.process.tasks import TIMER_RESOLUTION_S
 from zmesh.frontend.authorization import act_to_join
-from zmesh.frontend.errors import ClientError, KeyNotFound
+from zmesh.frontend.errors import KeyNotFound, error_of_handler
 from zmesh.frontend.events import EventBuffer, message_numbers
 from zmesh.frontend.state import ClientState, KeyState, WriteResult
 from zmesh.frontend.topics import clear_retained, prepare_publish, publish_payload
@@ -345,7 +345,7 @@ class MajordomoOperations:
             # For a broadcast, the unused agent id 0 stands in as the destination.
             with functions.suggesting_names(self._caller, to or 0):
                 raise
-        return {"message_id": receipt.message_id} if given.reply else None
+        return agents.receipt_fields(receipt) if given.reply else None
 
     async def _request(self, given: RequestArguments, encoding: Encoding) -> object:
         to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
@@ -377,7 +377,7 @@ class MajordomoOperations:
         options = publish_options(retain=given.retain, ttl_s=given.ttl_s, durable=given.durable)
         payload = for_message(payload)
         receipt = await publish_payload(self._network, sender, given.topic, payload, encoding, given.key, options)
-        return {"message_id": receipt.message_id}
+        return agents.receipt_fields(receipt)
 
     async def _clear_retained(self, given: ClearRetainedArguments, _: Encoding) -> None:
         await clear_retained(self._caller, given.topic, given.key)
@@ -417,7 +417,7 @@ class MajordomoOperations:
             entry = buffer.entries.get(number)
             if entry is not None and entry.is_read:
                 answer = self._answer_to(entry.message, given, encoding)
-                buffer.end(entry, answer, None if given.error is None else ClientError(given.error))
+                buffer.end(entry, answer, None if given.error is None else error_of_handler(entry.message, given.error))
                 return True
         return False
 

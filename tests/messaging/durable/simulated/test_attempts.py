@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 
@@ -99,6 +100,25 @@ async def test_subscriber_sees_its_attempts_and_rejects_an_event(mesh, kind):
     await mesh.until(lambda: len(seen) >= len(EXPECTED), 60)
     assert sorted(seen) == EXPECTED
     assert await letters(desk) == REJECTED
+
+
+@zmesh.actor
+@dataclass
+class Till:
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    @zmesh.function
+    async def bill(self, event: zmesh.Event[int]) -> None:
+        judge([], event.value, event.attempt)
+
+
+@directed
+async def test_subscriber_in_an_actor_rejects_an_event(mesh):
+    shop, desk = await pair(mesh)
+    await desk.call(desk.network.serve, Till)
+    await publish(shop, [2])
+    await mesh.until(lambda: desk.incidents("dead_letter"), 20)
+    ((error, attempts),) = await letters(desk)
+    assert (error.startswith("zmesh.InvalidArguments: "), attempts) == (True, 1)
 
 
 @pytest.mark.parametrize("ends", ["task", "program"])

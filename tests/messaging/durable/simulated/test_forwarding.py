@@ -366,3 +366,12 @@ def test_proof_holds_only_for_what_its_sender_has_signed(change):
     part = replace(span.part(2, 2, span.payloads), **change)
     assert check_origin(part, Signer("worker"), is_from_server=True) == (not change)
     assert part.sender_node == ("server" if change else "web")
+
+
+@pytest.mark.parametrize("given_ids", [["y"], ["x"], None])
+def test_proof_covers_the_id_that_the_sender_chose(given_ids):
+    span = StoredSpan(7, 1, 1, 2, [5, 5], 0, "a:7:1:1", 9, 0, [b"", b""], 0, "server", origin="web")
+    span.given_ids = ["x", "y"]
+    span.trace = signed_headers(span, "recall id", b"", Signer("web"))
+    part = replace(span.part(2, 2, span.payloads), given_ids=given_ids)
+    assert check_origin(part, Signer("worker"), is_from_server=True) == (given_ids == ["y"])

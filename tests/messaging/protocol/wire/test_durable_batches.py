@@ -25,6 +25,7 @@ from zmesh.messaging.protocol.durable.codec import (
     MoveStep,
     SequencePosition,
     SiblingAck,
+    SpanIds,
     decode_durable_ack,
     decode_durable_batch,
     encode_durable,
@@ -36,6 +37,7 @@ DECODERS = {
     "note": decode_durable_ack,
     "spans": decode_durable_batch,
     "pinned": decode_durable_batch,
+    "given ids": decode_durable_batch,
     "outcomes": decode_durable_ack,
     "bookmark": decode_durable_ack,
     "move": decode_durable_ack,
@@ -46,6 +48,7 @@ BATCH = DurableBatch(JOURNAL, 77, [DurableBatchOptions(0, 77, 0)], [SPAN])
 
 NUMBERS = st.integers(1, (1 << 63) - 1)
 AGENTS = st.integers(0, (1 << 64) - 1)
+IDS = st.text(st.characters(codec="utf-8"), max_size=200)
 SPANS = st.builds(
     DurableSpan,
     AGENTS,
@@ -56,7 +59,7 @@ SPANS = st.builds(
     st.integers(0, 5),
     st.integers(-(1 << 63), (1 << 63) - 1),
     st.integers(0, (1 << 32) - 1),
-    st.text(st.characters(codec="utf-8"), max_size=200),
+    IDS | st.builds(SpanIds, IDS, st.lists(IDS.filter(bool), min_size=1, max_size=1)),
     st.lists(st.binary(max_size=100), min_size=1, max_size=1),
 )
 STREAMS = st.lists(st.builds(SequencePosition, AGENTS, st.integers(0, 3), st.integers(0, (1 << 63) - 1)), max_size=4)
@@ -115,6 +118,8 @@ def test_every_control_message_comes_back(
                 {"ttl_ms": 1 << 32},
                 {"senders": [7], "payloads": [b""], "message_id": "x" * 201},
                 *({"message_id": wrong} for wrong in ("f", "a:g", "a:0f", "x" * 198 + ":f")),
+                {"message_id": SpanIds("f", ["a", "b"])},
+                *({"message_id": SpanIds("a:1", wrong)} for wrong in ([], ["a"], ["a", ""], ["a", "x" * 201])),
             )
         ),
     ],
