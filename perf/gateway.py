@@ -501,11 +501,12 @@ async def measure_functions(home: Path, wanted: list[str], results: Results, opt
     config = zmesh.NetworkConfig(home=home, listen="tcp://127.0.0.1:0", mdns=False, preset="patient")
     unlimited = ServerSettings(limits=Limits(requests_per_s=1e9))
     async with zmesh.AgentNetwork(config) as network, serving(network, unlimited) as url:
-        token, _ = Tokens(home / config.mesh_name).make("perf", now_ms(), 3600.0)
+        token, record = Tokens(home / config.mesh_name).make("perf", now_ms(), 3600.0)
         await network.serve(double)
         await network.serve(triple)
-        generated = await network.jobs.spawn("triple", b'{"number": 1}', owner="perf")
-        chosen = await network.jobs.spawn("triple", b'{"number": 1}', job_id="perf:order-7", owner="perf")
+        owner = record.owner
+        generated = await network.jobs.spawn("triple", b'{"number": 1}', owner=owner)
+        chosen = await network.jobs.spawn("triple", b'{"number": 1}', job_id=f"{owner}:order-7", owner=owner)
         for served, size in itertools.pairwise([0, 0, options.functions // 10, options.functions]):
             for number in range(served, size):
                 await network.serve(triple, name=f"other{number}")

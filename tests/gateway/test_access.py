@@ -16,6 +16,7 @@ from starlette.routing import Mount
 import zmesh
 from tests.gateway.support.gateways import gateway, new_token, served, shown
 from tests.gateway.support.simulated import at_desk
+from tests.security.makers import OPEN_POLICY
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.model import now_ms
 from zmesh.frontend.errors import Overloaded
@@ -114,9 +115,9 @@ async def test_the_policy_of_the_mesh_says_what_a_role_may(tmp_path: Path) -> No
         await network.register_agent(8, ["clean"], handler=lambda message: message.payload)
         guest = {"headers": shown(new_token(network, "anna", roles=["guest"]))}
         driver = {"headers": shown(new_token(network, "bert", roles=["driver"]))}
-        assert (await status(client, "POST", "/v1/request/clean", data=b"", **guest))[
-            0
-        ] == 200  # there is no policy yet
+        code, text = await status(client, "POST", "/v1/request/clean", data=b"", **guest)
+        assert (code, "a role grants nothing while no access policy is enforced" in text) == (403, True)
+        await network.apply_policy(OPEN_POLICY)
         listening = await client.get("/v1/listen/news", **guest)
         await network.apply_policy(POLICY)
         await (await network.register_agent()).publish("news", b"for others")
@@ -162,6 +163,7 @@ async def test_a_token_with_a_role_and_limits_may_do_only_what_both_allow(desk):
 
 @at_desk
 async def test_a_watch_of_a_strong_key_ends_when_a_new_policy_forbids_it(desk):
+    await desk.network.apply_policy(OPEN_POLICY)
     door = desk.network.state.strong("door")
     await door.put(b"1234")
     watch = desk.begin("GET", "/v1/watch?strong=true&prefix=door", desk.token(roles=["guest"]))

@@ -5,8 +5,10 @@ The tables below are compared with the real routes, ops, tools and commands. Who
 
 import asyncio
 import json
+import re
 import typing
 from contextlib import aclosing
+from pathlib import Path
 
 import pytest
 
@@ -332,7 +334,7 @@ def without(right):
     return [each for each in RIGHTS if each not in lost]
 
 
-async def prepare(desk):
+async def prepare(desk, owner="anna"):
     """Agent 8 and a function never answer, and anna has two jobs. Returns a function that counts running handlers."""
     running = []
 
@@ -350,12 +352,16 @@ async def prepare(desk):
     await desk.network.register_agent(8, ["slow"], handler=slow)
     await desk.network.serve(slower)
     await desk.network.serve(durable)
-    await desk.network.jobs.spawn("report", b'{"topic": "tides"}', job_id="anna:one", owner="anna")
     await desk.network.serve(pausing, name="pause")
-    await desk.network.jobs.spawn("pause", b'{"topic": "", "pause_s": 9000}', job_id="anna:idle", owner="anna")
+    await spawn_jobs(desk, owner)
     await desk.network.state.put("door", b"1234")
     await desk.network.state.strong("door").put(b"1234")
     return running.__len__
+
+
+async def spawn_jobs(desk, owner):
+    await desk.network.jobs.spawn("report", b'{"topic": "tides"}', job_id=f"{owner}:one", owner=owner)
+    await desk.network.jobs.spawn("pause", b'{"topic": "", "pause_s": 9000}', job_id=f"{owner}:idle", owner=owner)
 
 
 def rows(frontend, *, only_open=False):
@@ -367,9 +373,66 @@ def rows(frontend, *, only_open=False):
 @pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
 async def test_each_act_needs_its_right(desk, frontend):
-    await prepare(desk)
-    refusals = await walk(desk, frontend, "guest", desk.token("anna", roles=["guest"]))
+    token = desk.token("anna", roles=["guest"])
+    await prepare(desk, desk.owner("anna"))
+    refusals = await walk(desk, frontend, "guest", token)
     assert desk.network.refusals_by_door() == {(frontend, "policy"): refusals}
+
+
+@pytest.mark.parametrize("state", ["none", "observed", "removed"])
+@pytest.mark.parametrize("frontend", FRONTENDS)
+@at_desk
+async def test_a_role_allows_nothing_without_an_enforced_policy(desk, frontend, state):
+    token = desk.token("anna", roles=["guest"])
+    await prepare(desk, desk.owner("anna"))
+    if state != "none":
+        await desk.network.apply_policy(policy("guest", RIGHTS), observe=state == "observed")
+    if state == "removed":
+        await desk.network.apply_policy(b"")
+    for name, right, usage in rows(frontend):
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
+            assert attempt.is_refused == (right not in (ANY_TOKEN, FILTERED)), (name, usage, attempt.text)
+            assert right != FILTERED or "door" not in attempt.text, (name, usage)
+
+
+@pytest.mark.parametrize("frontend", FRONTENDS)
+@at_desk
+async def test_what_a_role_has_open_is_refused_when_the_policy_is_removed(desk, frontend):
+    token = desk.token("anna", roles=["guest"])
+    await prepare(desk, desk.owner("anna"))
+    for name, right, usage in rows(frontend, only_open=True):
+        if right in (ANY_TOKEN, FILTERED):
+            continue
+        await desk.network.apply_policy(policy("guest", RIGHTS))
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
+            assert not attempt.is_refused, (name, usage)
+            await desk.network.apply_policy(b"")
+            await asyncio.sleep(MOMENT_S)
+            assert attempt.is_refused, (name, usage, attempt.text)
+
+
+@at_desk
+async def test_the_guides_token_for_an_assistant_allows_every_tool_but_not_administer(desk):
+    guide = (Path(__file__).parents[2] / "docs/guides/mcp.md").read_text(encoding="utf-8")
+    token = desk.token("planner", may=re.findall(r"--may '(.*?)'", guide))
+    await prepare(desk, desk.owner("planner"))
+    for name, _, usage in rows("mcp"):
+        async with Attempt(desk, "mcp", token, name, usage) as attempt:
+            assert not attempt.is_refused, (name, usage, attempt.text)
+    assert desk.network.registry.agents(capability="planner")
+    assert (await desk.call("POST", "/mcp?group=team", token, call_of("read")))[0] == 200
+    assert (await desk.call("GET", "/v1/incidents", token))[0] == 403
+
+
+@at_desk
+async def test_an_assistant_with_a_former_tokens_name_gets_another_agent_id(desk):
+    agent_ids = set()
+    for _ in range(2):
+        await use_tool(desk, desk.token("anna"), "who")
+        (agent,) = desk.network.registry.agents(capability="anna")
+        agent_ids.add(agent.agent_id)
+        desk.revoke("anna")
+    assert len(agent_ids) == 2
 
 
 @with_store
@@ -403,8 +466,8 @@ async def walk(desk, frontend, party, token, *always):
 @pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
 async def test_what_is_open_is_refused_at_once_when_a_policy_forbids_it_and_not_when_one_is_observed(desk, frontend):
-    running = await prepare(desk)
     token = desk.token("anna", roles=["guest"])
+    running = await prepare(desk, desk.owner("anna"))
     for name, right, usage in rows(frontend, only_open=True):
         if right in (ANY_TOKEN, FILTERED):
             continue
@@ -426,7 +489,10 @@ async def test_what_is_open_is_refused_at_once_when_a_policy_forbids_it_and_not_
 async def test_what_is_open_ends_with_its_token(desk, frontend):
     await prepare(desk)
     for name, _, usage in rows(frontend, only_open=True):
-        async with Attempt(desk, frontend, desk.token("anna"), name, usage) as attempt:
+        token = desk.token("anna")
+        await spawn_jobs(desk, desk.owner("anna"))
+        await asyncio.sleep(MOMENT_S)
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
             desk.revoke("anna")
             await asyncio.sleep(TOKEN_POLL_S + MOMENT_S)
             assert attempt.is_refused, (name, usage, attempt.text)
@@ -522,6 +588,8 @@ async def test_capabilities_are_offered_whenever_they_are_allowed(desk):
     assert (await client.resume(token=token)).welcome["resumed"]
     assert offered() == [False, True]
     await desk.network.apply_policy(b"")
+    assert offered() == [False, False]
+    await desk.network.apply_policy(policy("guest", ["offer page", "offer anna"]))
     assert offered() == [True, True]
 
 
@@ -543,6 +611,7 @@ async def test_who_watches_the_registry_learns_of_functions_that_a_policy_shows_
 
 @at_desk
 async def test_a_session_that_is_resumed_gets_nothing_that_was_forbidden_meanwhile(desk):
+    await desk.network.apply_policy(policy("guest", ["subscribe to >", "read >"]))
     chair, token = await desk.network.register_agent(), desk.token(roles=["guest"])
     client = await Client(desk).begin(token=token)
     for group in ("news", "weather"):
@@ -571,6 +640,7 @@ async def test_a_narrower_token_ends_the_ops_that_it_does_not_allow(desk):
 
 @at_desk
 async def test_a_join_that_is_cancelled_is_still_checked_again(desk):
+    await desk.network.apply_policy(policy("guest", RIGHTS))
     client = await Client(desk).begin(token=desk.token(roles=["guest"]))
     await client.send(op="join", id=1, group="news")
     await client.send(op="cancel", id=1)
@@ -583,6 +653,7 @@ async def test_a_join_that_is_cancelled_is_still_checked_again(desk):
 
 @at_desk
 async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_taken_for_handled(desk):
+    await desk.network.apply_policy(policy("guest", RIGHTS))
     token = desk.token(roles=["guest"])
     await desk.call("POST", "/mcp?group=news", token, call_of("read"))
     await (await desk.network.register_agent()).publish("news", b"secret", durable=True)
@@ -590,7 +661,7 @@ async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_tak
     await desk.network.apply_policy(policy("guest", ["read door"]))
     await asyncio.sleep(1.0)
     assert (await use_tool(desk, token, "read"))["result"] == []
-    await desk.network.apply_policy(b"")
+    await desk.network.apply_policy(policy("guest", RIGHTS))
     assert [letter["text"] for letter in (await use_tool(desk, token, "read", wait_s=60))["result"]] == ["secret"]
 
 

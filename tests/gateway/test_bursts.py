@@ -29,6 +29,7 @@ async def publish(desk, numbers, **options):
 
 
 async def subscribe(desk):
+    await desk.network.apply_policy(policy("guest", ["subscribe to >"]))
     client = await Client(desk).begin(token=desk.token(roles=["guest"]), agent=True)
     await client.ask("join", group="news")
     return client

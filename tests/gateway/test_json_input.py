@@ -48,7 +48,8 @@ async def test_every_frontend_gives_the_position_of_a_syntax_error(desk):
     assert "warning" not in await typed(desk, """call --spawn report topic='{"topic": "a"}'""")
     assert "passed as the text of `topic`" in await typed(desk, """call --spawn report '{"topic": "a"}'""")
     await desk.call("POST", "/v1/jobs/report?id=one", token, b'{"topic": "a"}')
-    async for status in desk.network.jobs.get("report", "anna:one").watch():
+    one = f"{desk.owner('anna')}:one"
+    async for status in desk.network.jobs.get("report", one).watch():
         if status.question:
             break
     text = '{\n"number": true,}'
@@ -57,7 +58,7 @@ async def test_every_frontend_gives_the_position_of_a_syntax_error(desk):
         for encoding in ("utf-8", "utf-16"):
             code, problem = await desk.call("POST", f"/v1/{path}", token, text.encode(encoding))
             assert (code, position in problem.decode()) == (422, True), problem
-    for command in ("call double ", "call --spawn double ", "call double number:=", "jobs answer anna:one "):
+    for command in ("call double ", "call --spawn double ", "call double number:=", f"jobs answer {one} "):
         assert position in await typed(desk, f"{command}'{text}'")
     assert "needs single quotes" in await typed(desk, 'call report {"topic": "a"}')
     assert position in (await Partner(desk).send("double", text))[1]

@@ -93,15 +93,6 @@ async def price(hangs: bool = False) -> int:
         raise ValueError("no price") from error  # CONFIDENTIAL
 
 
-@zmesh.function(name="internal.elsewhere")
-async def served_elsewhere() -> int:
-    return margin()
-
-
-async def undecorated() -> int:
-    return margin()
-
-
 async def open_shop(desk):
     async def wait_for_child():
         await (await desk.network.remote(price).spawn()).result()
@@ -121,8 +112,6 @@ async def open_shop(desk):
             "grandchild": wait_for_grandchild,
             "step": lambda: context.step(price),
             "stuck step": lambda: context.step(price, hangs=True),
-            "served elsewhere": served_elsewhere,
-            "undecorated": undecorated,
         }
         try:
             await ways[way]()  # PUBLIC
@@ -134,36 +123,43 @@ async def open_shop(desk):
             raise
 
     await desk.network.serve(price)
-    await desk.network.serve(undecorated, name="internal.plain")
     await desk.network.serve(order)
     await open_office(desk)
 
 
-@pytest.mark.parametrize(
-    "way", ["child", "group", "grandchild", "step", "stuck step", "served elsewhere", "undecorated"]
-)
+@pytest.mark.parametrize("way", ["child", "group", "grandchild", "step", "stuck step"])
 @at_desk
-async def test_a_token_reads_no_source_of_a_hidden_function(desk, way):
+async def test_tracebacks_and_logs_need_administer(desk, way):
     await open_shop(desk)
-    anna = client(desk, "anna", "ask order")
-    await anna("POST", "jobs/order?id=one", {"way": way})
-    for path in ("/result?timeout_s=500", "", "/steps", "/children", "/attempts"):
-        _, answer = await anna("GET", f"jobs/order/one{path}")
-        assert "CONFIDENTIAL" not in str(answer), path
-    assert ["withheld" in attempt["traceback"] for attempt in answer] == [True, True]
-    assert ("PUBLIC" in answer[0]["traceback"]) == (way in ("child", "group", "grandchild"))
-    assert way == "stuck step" or answer[0]["log"][0]["message"].startswith("the order failed")
-    async with Attempt(desk, "mcp", anna.token, "job", '{"job": "one"}') as call:
-        assert ("withheld" in call.text, "CONFIDENTIAL" in call.text) == (True, False)
+    for name, may in (("anna", "ask order"), ("bert", "ask >")):
+        caller = client(desk, name, may)
+        await caller("POST", "jobs/order?id=one", {"way": way})
+        shown = []
+        for path in ("/result?timeout_s=500", "", "/steps", "/children", "/attempts"):
+            _, answer = await caller("GET", f"jobs/order/one{path}")
+            shown.append(str(answer))
+        assert [(each["outcome"], each["traceback"], each["log"]) for each in answer] == [("failed", "", [])] * 2
+        for path in ("events", "output"):
+            async with Attempt(desk, "http", caller.token, "GET /v1/jobs/", f"order/one/{path}") as stream:
+                shown.append(stream.text)
+        async with Attempt(desk, "a2a", caller.token, "GetTask", "order one") as task:
+            assert "TASK_STATE_FAILED" in task.text
+            shown.append(task.text)
+        async with Attempt(desk, "mcp", caller.token, "tasks/get", '{"taskId": "one"}') as task:
+            assert answer[-1]["error_type"] in task.text
+            shown.append(task.text)
+        async with Attempt(desk, "mcp", caller.token, "job", '{"job": "one"}') as call:
+            assert answer[-1]["error_type"] in call.text
+            shown.append(call.text)
+        for secret in ("CONFIDENTIAL", "PUBLIC", "the order failed", "test_restricted_jobs.py"):
+            assert [text for text in shown if secret in text] == []
 
-    async def attempts_for(*may):
-        return (await client(desk, None, *may)("GET", "jobs/order/anna:one/attempts"))[1]
-
-    assert await attempts_for("administer", "ask order") == answer
-    assert "CONFIDENTIAL" in (await attempts_for("administer", "ask order", "ask internal.*"))[0]["traceback"]
-    assert await attempts_for() == [
-        each.to_dict() for each in await desk.network.jobs.get("order", "anna:one").attempts()
-    ]
+    one = f"{desk.owner('anna')}:one"
+    whole = [each.to_dict() for each in await desk.network.jobs.get("order", one).attempts()]
+    assert "CONFIDENTIAL" in whole[0]["traceback"]
+    assert way == "stuck step" or whole[0]["log"][0]["message"].startswith("the order failed")
+    for may in ((), ("administer", "ask order")):
+        assert await client(desk, None, *may)("GET", f"jobs/order/{one}/attempts") == (200, whole)
 
 
 @at_desk

@@ -156,7 +156,10 @@ def read_through_frontend(address, keys, key, wait_s=PATIENCE_S):
     return json.loads(reply[0])["value"] if len(reply) == 1 else reply[1].decode()
 
 
-def check_frontend(address, facts):
+def check_frontend(address, facts, home, is_restored):
+    if is_restored:
+        assert read_through_frontend(address, facts["lab"], "order", wait_s=0.3) == "no reply"
+        facts["lab"] = events_of(home, "renew-token lab")[0]
     assert read_through_frontend(address, facts["lab"], "order") == TEA_AS_JSON
     assert read_through_frontend(address, facts["lab"], "digit") == "Refused"
     assert read_through_frontend(address, facts["sold"], "order", wait_s=0.3) == "no reply"
@@ -184,7 +187,7 @@ def check_actors_and_dead_letters(mesh, home, size):
     assert soon(lambda: store8.refunds, "the dead letter is not delivered") == [7]
 
 
-def check_home(home, size, days):
+def check_home(home, size, days, is_restored=False):
     store8.executed_steps.clear()
     store8.refunds.clear()
     frontend = f"127.0.0.1:{free_port()}"
@@ -198,7 +201,7 @@ def check_home(home, size, days):
         check_events_and_messages(mesh, home)
         # By the later date, the client's keys have expired and the schedule is forgotten.
         if days == NEXT_DAY:
-            check_frontend(frontend, facts)
+            check_frontend(frontend, facts, home, is_restored)
             assert [each.cron for each in mesh.jobs.schedules()] == ["@every 366d"]
         # This job needs the mesh's hash seed, which only a new process can take.
         assert mesh.remote(store8.story).job("letters").cancel()
@@ -224,7 +227,7 @@ def test_the_homes_of_0_6_open_whole(unpack, name, days):
 def test_the_backup_of_0_6_restores_whole(unpack):
     folder = unpack("5c7896a0/homes.tar.gz", NEXT_DAY)
     printed_by(folder / "restored", f"restore {folder}/plain.backup")
-    check_home(folder / "restored", LARGE_BYTES["plain"], NEXT_DAY)
+    check_home(folder / "restored", LARGE_BYTES["plain"], NEXT_DAY, is_restored=True)
 
 
 @pytest.mark.slow

@@ -64,14 +64,15 @@ def policy_of(home):
     return events_of(home, "policy show")[0]["text"]
 
 
-def check_tokens(home, gateway, facts):
+def check_tokens(home, gateway, facts, is_restored):
     def status(name):
         headers = {"authorization": f"Bearer {facts[name]['token']}"}
         url = f"http://{gateway}/v1/jobs/patient/mine"
         return httpx.get(url, headers=headers, trust_env=False, timeout=PATIENCE_S).status_code
 
-    assert [status(name) for name in ("ended", "overlapping", "renewed")] == [401, 200, 200]
-    assert events_of(home, "renew-token app")[0]["may"] == ["ask patient", "watch doors"]
+    assert [status(name) for name in ("ended", "overlapping", "renewed")] == [401, *[401 if is_restored else 200] * 2]
+    facts["new"] = events_of(home, "renew-token app")[0]
+    assert (facts["new"]["may"], status("new")) == (["ask patient", "watch doors"], 200)
     # Only a registered key stays the same when it is renewed.
     assert events_of(home, "renew-token robot")[0]["public_key"] == facts["robot"]["public_key"]
 
@@ -111,7 +112,7 @@ def check_annex(mesh, vault, annex):
     assert [policy_of(annex), policy_of(vault)] == [POLICY] * 2
 
 
-def check_homes(folder):
+def check_homes(folder, is_restored=False):
     store9.refunds.clear()
     vault = folder / "vault"
     annex = folder / "annex"
@@ -119,7 +120,7 @@ def check_homes(folder):
     with node_here(vault, "--name", "vault", "--http", gateway, more=SETTINGS) as node, connect(vault) as mesh:
         assert retained(mesh) == RETAINED
         assert policy_of(vault) == POLICY
-        check_tokens(vault, gateway, mesh.state.strong("facts", dict).get())
+        check_tokens(vault, gateway, mesh.state.strong("facts", dict).get(), is_restored)
         check_events(mesh, vault)
         with node_here(vault, "--name", "vault/worker", "--agent", "store9", more=SETTINGS) as worker:
             check_work(mesh, vault)
@@ -142,4 +143,4 @@ def test_the_backup_of_0_7_restores_whole(unpack):
     folder = unpack("fa555892/homes.tar.gz", NEXT_DAY)
     shutil.rmtree(folder / "plain/vault")
     printed_by(folder / "plain/vault", f"restore {folder}/plain.backup")
-    check_homes(folder / "plain")
+    check_homes(folder / "plain", is_restored=True)

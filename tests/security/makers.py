@@ -22,6 +22,12 @@ HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 YEAR_MS = 365 * DAY_MS
 ADDRESSES = ("tcp://10.0.0.5:7650",)
+# Roles need a policy. This one restricts nobody.
+OPEN_POLICY = b'[everyone]\nmay.do = "everything"\n'
+
+
+def put_open_policy(keystore: Keystore) -> None:
+    keystore.administration().put_policy(OPEN_POLICY, (), NOW, is_observed=False)
 
 
 @contextmanager

@@ -212,3 +212,50 @@ def test_a_stored_token_without_the_fields_of_a_renewal_is_read():
 def test_error_quotes_a_wrong_permission_as_it_was_typed(permission):
     with pytest.raises(UsageError, match=f"statement '{permission}'.*: write a permission such as"):
         limits_of([permission])
+
+
+@pytest.mark.parametrize("valid_s", [60.0, 86_400.0, 3e8])
+@pytest.mark.parametrize("restores", [1, 2])
+def test_a_restore_expires_every_secret_until_its_token_is_renewed(
+    tmp_path: Path, valid_s: float, restores: int
+) -> None:
+    tokens = Tokens(tmp_path)
+    start_ms = 10**9
+    public_key = zmq.curve_keypair()[0].decode()
+    tokens.make("old", 0, 1.0)
+    tokens.make("anna", start_ms, valid_s, may=["ask map"])
+    tokens.renew("anna", start_ms)
+    tokens.make_key("lab", start_ms, valid_s)
+    tokens.register_key(public_key, "robot", start_ms, valid_s)
+    before = {token.name: token for token in tokens.all(start_ms)}
+
+    for _ in range(restores):
+        assert tokens.expire_after_restore(start_ms + 1) == ["anna", "lab", "robot"]
+    # A clock that is set back revives nothing.
+    assert tokens.all(0) == []
+
+    much_later_ms = 10**13
+    for name, former in before.items():
+        secret, token = tokens.renew(name, much_later_ms)
+        assert (token.owner, token.may, token.lifetime_ms) == (former.owner, former.may, valid_s * 1000)
+        assert (bool(secret), token.digest == former.digest) == (name != "robot", name == "robot")
+    assert list(tokens.known().values()) == tokens.all(much_later_ms)
+    assert len(tokens.known()) == len(before)
+
+
+def test_a_new_token_has_another_owner_than_the_expired_one_whose_name_it_takes(tmp_path: Path) -> None:
+    tokens = Tokens(tmp_path)
+    owners = {
+        make("anna", at_ms, 1.0)[1].owner
+        for at_ms, make in zip(range(0, 8000, 2000), [tokens.make, tokens.make_key] * 2, strict=True)
+    }
+    assert len(owners) == 4
+
+
+def test_a_key_that_is_registered_on_two_machines_has_one_owner(tmp_path: Path) -> None:
+    public_key = zmq.curve_keypair()[0].decode()
+    owners = set()
+    for machine in ("desk", "rack"):
+        (tmp_path / machine).mkdir(mode=0o700)
+        owners.add(Tokens(tmp_path / machine).register_key(public_key, "robot", 0, 5.0).owner)
+    assert len(owners) == 1

@@ -5,6 +5,7 @@ where and when, from its own table of each policy and not from zmesh's rules. It
 
 - an act has had an effect, or somebody has seen something, that was forbidden at that node and time,
 - a node enforces a policy that is only observed, or goes back to an earlier one,
+- a token with a role may do something while no policy is enforced,
 - a door refuses what it has allowed all the time, or a disk has a value that its machine was never allowed to read.
 
 At last a generous policy is applied. Then every act must succeed, and all that is still open must hear again.
@@ -58,14 +59,16 @@ PACE_S: Final = 2.0  # the longest pause between two acts of one actor
 
 
 class Rules(Struct, frozen=True):
-    """A policy. ``rights`` is None for the empty one, which allows everything."""
+    """A policy. ``rights`` is None for the empty one, which allows machines everything, and roles nothing."""
 
     number: int
     rights: dict[str, frozenset[str]] | None = None  # of the limited machines, and of the role
     is_observed: bool = False
 
     def allow(self, party: str, right: str) -> bool:
-        return self.rights is None or party in SERVERS or right in self.rights[party]
+        if self.rights is None:
+            return party != GUEST
+        return party in SERVERS or right in self.rights[party]
 
     def text(self) -> bytes:
         if self.rights is None:
@@ -153,15 +156,17 @@ class Book:
         return how(rules.allow(GUEST, right) for rules in self.rules_at(actor.node, since, until))
 
     def note_policy(self, node: str, network: AgentNetwork) -> None:
-        def allows(role: str) -> bool:
-            return network.allows_roles([role], Act.ASK, "marker")
-
         history = self.in_force[node]
         before = history[-1][1]
-        if allows("nobody"):
+        # Each policy lets a caller without a role do nothing.
+        if network.allows_roles([], Act.ASK, "marker"):
             found = [rules for rules in self.signed[before.number :] if rules.rights is None]
         else:
-            found = [rules for rules in self.signed[before.number :] if allows(f"policy-{rules.number}")]
+            found = [
+                rules
+                for rules in self.signed[before.number :]
+                if network.allows_roles([f"policy-{rules.number}"], Act.ASK, "marker")
+            ]
         if not found or found[0].is_observed:
             self.fail(f"{node} has left the policy {before.number} for an earlier one, or for one that is observed")
         if found[0] is not before:

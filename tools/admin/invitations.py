@@ -131,7 +131,7 @@ def _parse_address(text: str) -> str:
         {"action": "append"},
     ),
     Argument("--name", "let the new machine reuse this name, for example after it has lost its keys", "NAME"),
-    Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
+    Argument("--role", "a role of the policy, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
     Argument(
         "--ephemeral",
         "admit short-lived machines, such as containers: they never become Raft voters, and are removed from the mesh "
@@ -174,10 +174,14 @@ def _create_invitation(
     config: NetworkConfig, options: InvitationOptions, own_addresses: Sequence[str], *, for_scripts: bool
 ) -> list[Report]:
     """Create an invitation. ``own_addresses`` are used unless --address is given."""
+    from zmesh.security.ca.inventory import OMIT_ROLE, check_new_roles, role_warnings
+
     keystore = keystore_of(config)
     authority = keystore.authority()
     addresses = options.address or own_addresses
     roles = options.role or ()
+    rulings = keystore.rulings()
+    check_new_roles(roles, rulings, otherwise=OMIT_ROLE)
     if not addresses:
         raise KeystoreError(
             "no node is running here to admit the new machine: start 'zmesh-node', or pass a node's --address"
@@ -192,7 +196,7 @@ def _create_invitation(
         ephemeral=options.ephemeral,
     )
     relays = [] if options.address else [relay for node in keystore.running() for relay in node.relays]
-    warnings = [*keystore.inventory().warnings_of(roles), *relayed_authority_warning(relays)]
+    warnings = [*role_warnings(roles, rulings), *relayed_authority_warning(relays)]
     label = zmesh.security.parse_join_string(join).label
     fields = {"join": join, "id": label, "valid_s": options.valid, "addresses": list(addresses), "warnings": warnings}
     # ``next_machine`` returns the command to run on the new machine, and a line about its validity.

@@ -72,11 +72,20 @@ def make_on_disk(
     curve: bool = False,
     public_key: str | Path | None = None,
     key_format: str | None = None,
+    owner: str | None = None,
 ) -> list[Report]:
     """Create a token. Only the token goes to standard output, for scripts; its usage goes to standard error."""
     key = _public_key(public_key)
     return _create_token(
-        settings.network_config(), name, valid, role, may, curve=curve, public_key=key, key_format=key_format
+        settings.network_config(),
+        name,
+        valid,
+        role,
+        may,
+        curve=curve,
+        public_key=key,
+        key_format=key_format,
+        owner=owner,
     )
 
 
@@ -90,24 +99,23 @@ def _create_token(
     curve: bool = False,
     public_key: str | None = None,
     key_format: str | None = None,
+    owner: str | None = None,
 ) -> list[Report]:
+    from zmesh.security.ca.inventory import check_new_roles, token_role_warnings
+
     tokens = _tokens(config)
-    keystore = keystore_of(config)
-    unique_roles = list(dict.fromkeys(role))
-    role_warnings = keystore.inventory().warnings_of(unique_roles) if keystore.policy() else ()
-    warnings = warning_reports(role_warnings)
+    rulings = keystore_of(config).rulings()
+    check_new_roles(role, rulings, otherwise="restrict the token with --may, which needs no policy")
+    warnings = warning_reports(token_role_warnings(role, rulings))
     server_key = _server_key(tokens, key_format, is_key=curve or public_key is not None)
     if public_key is not None:
         secret = ""
-        token = tokens.register_key(public_key, name, now_ms(), valid, role, may)
+        token = tokens.register_key(public_key, name, now_ms(), valid, role, may, owner)
     elif curve:
-        secret, token = tokens.make_key(name, now_ms(), valid, role, may)
+        secret, token = tokens.make_key(name, now_ms(), valid, role, may, owner)
     else:
-        secret, token = tokens.make(name, now_ms(), valid, role, may)
-    notes = []
-    if role and not keystore.policy():
-        notes.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
-    return [*_new_token_reports(config, token, secret, server_key, key_format, notes), *warnings]
+        secret, token = tokens.make(name, now_ms(), valid, role, may, owner)
+    return [*_new_token_reports(config, token, secret, server_key, key_format, notes=()), *warnings]
 
 
 def _public_key(given: str | Path | None) -> str | None:
@@ -210,6 +218,12 @@ def _curve_key_reports(
         REPEATED,
     ),
     Argument(
+        "--owner",
+        "share the jobs of a token with the same name, such as one at another gateway; 'zmesh tokens --json' shows its "
+        "owner",
+        "OWNER",
+    ),
+    Argument(
         "--curve",
         "create CURVE keys for a client of 'zmesh-node --zmq', and print them as shell variables",
         options={"action": "store_true"},
@@ -269,9 +283,8 @@ def _list(config: NetworkConfig, *, every: bool = False) -> list[Report]:
 
     rows = []
     for token in found:
-        validity = "until" if now < token.expires_ms else "expired"
         rights = _rights(token) if token is latest[token.name] else "its secret before a renewal"
-        rows.append([token.name, f"{validity} {clock_time(token.expires_ms)}", rights])
+        rows.append([token.name, _validity(token, now), rights])
 
     reports = []
     for line, token in zip(table(rows), found, strict=True):
@@ -325,6 +338,13 @@ async def revoke_token(context: CommandContext, name: str) -> Reports:
         yield report
 
 
+def _validity(token: Token, at_ms: int) -> str:
+    if token.is_expired_by_restore:
+        return "expired by a restore"
+    state = "until" if at_ms < token.expires_ms else "expired"
+    return f"{state} {clock_time(token.expires_ms)}"
+
+
 def _rights(token: Token) -> str:
     """The token's rights, in words."""
     rights = [f"as {' or '.join(token.roles)}"] if token.roles else []
@@ -336,6 +356,7 @@ def _rights(token: Token) -> str:
 def _fields(token: Token) -> dict[str, object]:
     return {
         "name": token.name,
+        "owner": token.owner,
         "made_ms": token.made_ms,
         "expires_ms": token.expires_ms,
         "roles": list(token.roles),

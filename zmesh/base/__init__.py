@@ -10,6 +10,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     function_history.py   per-minute statistics of functions, for one node and summed for a mesh
     limits.py       size limits of the wire protocol
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
+    owners.py       the form in which a job names the gateway token that owns it
     backoff.py      exponential backoff with jitter
     pending_replies.py    matches the replies of other nodes to their requests
     bounded.py      dictionaries with a limited number of entries

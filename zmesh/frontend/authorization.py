@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import enum
 import hashlib
-import re
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import suppress
@@ -50,8 +49,6 @@ MAX_REVOKED: Final = 1000
 # joining a queue group, whose members take events away from each other.
 SUBSCRIBE: Final = "subscribe to"
 WATCH: Final = "watch"
-# This matches the names that ``zmesh token`` generates when the user does not name a token.
-GENERATED_NAME: Final = re.compile(r"token-\d+")
 NODE_RULE: Final = "the rights of the gateway's machine"
 TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 KEY_ADVICE: Final = "run 'zmesh token NAME --curve' on the gateway's machine, and use the keys that it prints"
@@ -103,7 +100,7 @@ class ClientRights:
 
     @property
     def owner(self) -> str:
-        """The owner name that is stored with the client's jobs, or "" if the client has no token."""
+        """The owner that is stored with the client's jobs, or "" if the client has no token."""
         return ""
 
     # -- checks --------------------------------------------------------------------------------------------------------
@@ -220,13 +217,7 @@ class Caller(ClientRights):
 
     @property
     def owner(self) -> str:
-        """The owner of the caller's jobs. It is the token's name, so that a renewed token keeps its jobs.
-
-        A generated name such as "token-1" may later be given to another user, who must not inherit the jobs. So part of
-        the token's first digest is appended to generated names.
-        """
-        name, first_digest = self._token.identity
-        return f"{name}~{first_digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else name
+        return self._token.owner
 
     @property
     def digest(self) -> bytes:
@@ -511,6 +502,8 @@ class TokenValidator:
         origin = address or "an unknown address"
         if token is not None:
             problem = f"this token is not valid: {token.name!r} has expired"
+            if token.is_expired_by_restore:
+                problem += ", because its machine was restored from a backup"
             advice = f"use its latest secret, or run 'zmesh renew-token {token.name}' on the gateway's machine"
             self._expiry.log_refusal(token, origin, advice)
         else:

@@ -118,7 +118,7 @@ class ExpiryMonitor:
                 continue
 
             latest = latest_by_name[token.name]
-            lifetime_ms = latest.expires_ms - latest.made_ms
+            lifetime_ms = latest.lifetime_ms
             left_ms = token.expires_ms - now_ms()
             if left_ms <= min(WARNING_SHARE * lifetime_ms, MAX_WARNING_MS):
                 when = f"expires in {show_span(left_ms)}" if left_ms > 0 else "has expired"
@@ -136,7 +136,7 @@ class ExpiryMonitor:
         latest_used_at = self._used_at.get(latest.digest, -math.inf)
         if token is not latest and latest_used_at >= self._used_at[token.digest]:
             return SWITCHED_S
-        is_short_lived = latest.expires_ms - latest.made_ms < SHORT_LIVED_MS
+        is_short_lived = latest.lifetime_ms < SHORT_LIVED_MS
         return SHORT_LIVED_IN_USE_S if is_short_lived else IN_USE_S
 
     def _report(self, reasons: dict[str, str]) -> None:

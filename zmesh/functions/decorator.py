@@ -18,7 +18,6 @@ from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.base.signatures import declared_signature
 from zmesh.errors import UsageError
-from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.messaging.validation import check_served_concurrency
 
@@ -185,8 +184,6 @@ def _mark_function(target: Any, options: FunctionOptions) -> Any:
         unwrapped = inner.func if isinstance(inner, partial) else inner
         own_name = getattr(unwrapped, "__qualname__", type(unwrapped).__qualname__)
         declared_schedules[unwrapped.__module__, own_name, str(options.schedule)] = own_options
-    # Record the function's source lines, so that job tracebacks can hide them from those who may not call it.
-    register_source(inner, options.name)
 
     try:
         setattr(inner, OPTIONS_ATTRIBUTE, own_options)

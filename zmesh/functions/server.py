@@ -27,7 +27,6 @@ from zmesh.functions.catalog import AS_JSON, DESCRIBE, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
 from zmesh.functions.exceptions import expected_error
-from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
@@ -95,7 +94,6 @@ class FunctionServer:
         signature = Signature(function, options.name)
         self.signature = signature
         self.name: str = signature.name
-        register_source(function, self.name)
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
         self.network = network

@@ -29,7 +29,7 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security import PolicyStatus
 from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, ca_rulings
-from zmesh.security.ca.inventory import named_roles, role_warnings
+from zmesh.security.ca.inventory import OMIT_ROLE, check_new_roles, role_warnings
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.policy.terms import term_of
 
@@ -104,7 +104,10 @@ class Administrator:
         """Create a join string, and warn of roles that look mistaken. ``AgentNetwork.invite`` has the options."""
         check_seconds(valid_s=valid_s or 0.0)
         addresses = self._own_record.addresses()[:MAX_INVITATION_ADDRESSES]
-        join_string = self._home.authority().create_invitation(
+        authority = self._home.authority()
+        if roles:
+            check_new_roles(roles, self._home.open_rulings(), otherwise=OMIT_ROLE)
+        join_string = authority.create_invitation(
             self._runtime.wall_ms(),
             int(valid_s * 1000),
             addresses,
@@ -119,7 +122,7 @@ class Administrator:
 
     async def _warn_of_roles(self, roles: Sequence[str]) -> None:
         with suppress(KeystoreError):
-            for warning in await in_thread(lambda: role_warnings(roles, named_roles(self._home.open_rulings()))):
+            for warning in await in_thread(lambda: role_warnings(roles, self._home.open_rulings())):
                 logger.warning("%s", warning)
 
     # -- decisions -----------------------------------------------------------------------------------------------------
@@ -165,9 +168,7 @@ class Administrator:
         reach = reach.without(
             status.missing, "refused", "has not applied the policy: run 'zmesh doctor' for the reason"
         )
-        # An empty text removes the policy, or ends its dry run.
-        warnings = await self._inventory.warnings() if text else ()
-        return replace(status, reach=reach, warnings=tuple(warnings))
+        return replace(status, reach=reach, warnings=await self._inventory.warnings())
 
     def _policy_changed(self) -> None:
         # When the root CA withdraws another machine's right to sign, it begins a new *term*: it signs the latest policy

@@ -10,6 +10,7 @@ which only the public key is stored. Keys are written in Z85, ZeroMQ's text enco
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import secrets
 import time
@@ -22,6 +23,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.base.owners import SEPARATOR
 from zmesh.errors import UsageError
 from zmesh.security.ca.authority import check_roles
 from zmesh.security.crypto.keys import (
@@ -52,6 +54,9 @@ LOCK_TIMEOUT_S: Final = 10.0
 # change by the time the writer returns.
 FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+# This matches the names that are generated when the user does not name a token.
+GENERATED_NAME: Final = re.compile(r"token-\d+")
+OWNER_SUFFIX_CHARS: Final = 12
 # A key of this form needs no quotes in a shell, in Docker Compose, in Node.js or as the value of an option.
 PLAIN_KEY: Final = re.compile(rb"(?!-)[^$&<>()=#]*")
 
@@ -75,6 +80,27 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     """If the token was renewed, the ``digest`` that it had at first."""
     is_registered: bool = False
     """Whether the token is a CURVE public key whose key pair was created elsewhere."""
+    stored_owner: str = ""
+    """The value of ``owner``, or "" for a token from before storage format 15."""
+    restored_lifetime_ms: int = 0
+    """If a restore has expired the token, the lifetime that it had before."""
+
+    @property
+    def is_expired_by_restore(self) -> bool:
+        """Whether the token comes from a backup, and has not been renewed since."""
+        return bool(self.restored_lifetime_ms)
+
+    @property
+    def lifetime_ms(self) -> int:
+        """For how long the secret was meant to be valid."""
+        return self.restored_lifetime_ms or self.expires_ms - self.made_ms
+
+    @property
+    def owner(self) -> str:
+        """The owner of the token's jobs. Renewals keep it, and a new token with the same name has another."""
+        if self.stored_owner:
+            return self.stored_owner
+        return _unique_owner(*self.identity) if GENERATED_NAME.fullmatch(self.name) else self.name
 
     @property
     def is_key(self) -> bool:
@@ -151,14 +177,28 @@ def _digest_of_key(public_key: str) -> bytes:
     return digest
 
 
+def _unique_owner(name: str, first_digest: bytes) -> str:
+    return f"{name}{SEPARATOR}{first_digest.hex()[:OWNER_SUFFIX_CHARS]}"
+
+
+def _check_owner(owner: str, name: str | None) -> None:
+    if name is None or not re.fullmatch(f"{re.escape(name)}({SEPARATOR}[0-9a-f]{{{OWNER_SUFFIX_CHARS}}})?", owner):
+        raise UsageError(
+            f"{owner!r:.100} is not the owner of a token with this name: pass the other token's name, and its 'owner' "
+            "from 'zmesh tokens --json'"
+        )
+
+
 def _span_ms(span_s: float) -> int:
     if not 0 <= span_s <= MAX_VALID_S:
         raise UsageError(f"a token can be valid for at most 10 years ({MAX_VALID_S:.0f} s), not {span_s:g} s")
     return int(span_s * 1000)
 
 
-def _retained_until_ms(token: Token) -> int:
-    return token.expires_ms + max(MIN_RETENTION_MS, token.expires_ms - token.made_ms)
+def _retained_until_ms(token: Token) -> float:
+    if token.is_expired_by_restore:
+        return math.inf
+    return token.expires_ms + max(MIN_RETENTION_MS, token.lifetime_ms)
 
 
 class _TokenDraft:
@@ -281,17 +321,31 @@ class Tokens:
         return [token for token in self._load() if now_ms < token.expires_ms]
 
     def make(
-        self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
+        self,
+        name: str | None,
+        now_ms: int,
+        valid_s: float,
+        roles: Sequence[str] = (),
+        may: Sequence[str] = (),
+        owner: str | None = None,
     ) -> tuple[str, Token]:
         """Create a bearer token, and return ``(secret, token)``. The secret is not stored.
+
+        With the ``owner`` of another token of this name, both have the same jobs.
 
         Raises ``UsageError`` if the name is taken, or if an argument is invalid.
         """
         text, digest = _new_secret(is_key=False)
-        return text, self._add(digest, name, now_ms, valid_s, roles, may)
+        return text, self._add(digest, name, now_ms, valid_s, roles, may, owner)
 
     def make_key(
-        self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
+        self,
+        name: str | None,
+        now_ms: int,
+        valid_s: float,
+        roles: Sequence[str] = (),
+        may: Sequence[str] = (),
+        owner: str | None = None,
     ) -> tuple[str, Token]:
         """Create a token that is a CURVE key pair, for ``zmesh-node --zmq``. It cannot be used as a bearer token.
 
@@ -301,6 +355,7 @@ class Tokens:
             valid_s: How long the key is valid.
             roles: The policy roles whose permissions the key has.
             may: Further restrictions, such as ``ask summarize``.
+            owner: The owner of another token of this name, whose jobs this one shares.
 
         Returns:
             ``(secret_key, token)``. The secret key is in Z85, and is not stored. ``token.digest`` is the public key.
@@ -309,7 +364,7 @@ class Tokens:
             UsageError: The name is taken, or an argument is invalid.
         """
         secret, digest = _new_secret(is_key=True)
-        return secret, self._add(digest, name, now_ms, valid_s, roles, may)
+        return secret, self._add(digest, name, now_ms, valid_s, roles, may, owner)
 
     def register_key(
         self,
@@ -319,9 +374,10 @@ class Tokens:
         valid_s: float,
         roles: Sequence[str] = (),
         may: Sequence[str] = (),
+        owner: str | None = None,
     ) -> Token:
         """Like ``make_key``, for a program that has its own key pair. ``public_key`` is in Z85."""
-        return self._add(_digest_of_key(public_key), name, now_ms, valid_s, roles, may, is_registered=True)
+        return self._add(_digest_of_key(public_key), name, now_ms, valid_s, roles, may, owner, is_registered=True)
 
     def renew(
         self,
@@ -358,7 +414,7 @@ class Tokens:
                         f"the key of {name!r} stays the same, so there is no overlap: pass a new public key"
                     )
                 draft.limit_overlap(previous, end_ms=now_ms + _span_ms(overlap_s))
-            valid_ms = previous.expires_ms - previous.made_ms if valid_s is None else _span_ms(valid_s)
+            valid_ms = previous.lifetime_ms if valid_s is None else _span_ms(valid_s)
             token = replace(
                 previous,
                 digest=digest,
@@ -366,7 +422,11 @@ class Tokens:
                 expires_ms=now_ms + valid_ms,
                 first_digest=previous.first_digest or previous.digest,
                 is_registered=not secret,
+                restored_lifetime_ms=0,
             )
+            if previous.is_expired_by_restore:
+                # Its secrets would otherwise stay in the file for ever.
+                draft.discard(name)
             draft.add(token)
         return secret, token
 
@@ -395,17 +455,27 @@ class Tokens:
         valid_s: float,
         roles: Sequence[str],
         may: Sequence[str],
+        owner: str | None,
         *,
         is_registered: bool = False,
     ) -> Token:
         limits_of(may)  # This raises if a permission is invalid.
         check_roles(roles)
+        if owner is not None:
+            _check_owner(owner, name)
         expires_ms = now_ms + _span_ms(valid_s)
         with self._changing(now_ms) as draft:
             chosen_name = draft.choose_name(name)
             draft.discard(chosen_name)  # An expired token may have had this name.
             token = Token(
-                chosen_name, digest, now_ms, expires_ms, tuple(roles), tuple(may), is_registered=is_registered
+                chosen_name,
+                digest,
+                now_ms,
+                expires_ms,
+                tuple(roles),
+                tuple(may),
+                is_registered=is_registered,
+                stored_owner=owner or _unique_owner(chosen_name, digest),
             )
             draft.add(token)
         return token
@@ -415,6 +485,23 @@ class Tokens:
         with self._changing(now_ms) as draft:
             draft.require(name)
             draft.discard(name)
+
+    def expire_after_restore(self, backup_ms: int) -> list[str]:
+        """Expire all tokens that were valid at the time of the backup, and return their names.
+
+        Any of them may have been revoked since. They stay in the file until they are renewed or revoked.
+        """
+        if not self._load():
+            return []
+        names: dict[str, None] = {}
+        with self._changing(backup_ms) as draft:
+            for index, token in enumerate(draft.records):
+                if backup_ms < token.expires_ms or token.is_expired_by_restore:
+                    # With the time 0, no clock that is wrong or set back makes the secret valid again.
+                    lifetime_ms = max(1, token.lifetime_ms)
+                    draft.records[index] = replace(token, expires_ms=0, restored_lifetime_ms=lifetime_ms)
+                    names[token.name] = None
+        return list(names)
 
     def _load(self) -> tuple[Token, ...]:
         file = load(self._path, TokenFile)

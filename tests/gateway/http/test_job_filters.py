@@ -71,10 +71,11 @@ async def test_since_is_inclusive_and_until_is_exclusive(desk):
     for name in "abc":
         await anna("POST", f"jobs/report?id={name}", TIDES)
     middle = datetime.fromtimestamp((await anna("GET", "jobs/report/b"))[1]["created_ms"] / 1000, UTC).isoformat()
-    assert await ids(anna, f"since={middle}") == ["anna:c", "anna:b"]
-    assert await ids(anna, f"until={middle}") == ["anna:a"]
+    owner = desk.owner("anna")
+    assert await ids(anna, f"since={middle}") == [f"{owner}:c", f"{owner}:b"]
+    assert await ids(anna, f"until={middle}") == [f"{owner}:a"]
     listed = await typed(desk, f"jobs list --since {middle}")
-    assert ("anna:a" in listed, "anna:b" in listed) == (False, True)
+    assert (f"{owner}:a" in listed, f"{owner}:b" in listed) == (False, True)
     assert await typed(desk, f"jobs cancel --all --until {middle}") == "cancelled 1 job of report"
     assert (await anna("POST", f"bulk-jobs/retry?state=cancelled&since={middle}"))[1]["count"] == 0
     assert (await anna("GET", f"jobs?since={FUTURE}&until={middle}"))[0] == 400
@@ -88,7 +89,7 @@ async def test_a_bulk_request_changes_only_jobs_that_the_token_could_change_sing
     bert = client(desk, "bert", "ask report")
     for caller in (anna, anna, bert):
         await caller("POST", "jobs/report?delay_s=900", TIDES)
-    await desk.network.jobs.spawn("double", b'{"number": 1}', owner="anna", delay_s=900)
+    await desk.network.jobs.spawn("double", b'{"number": 1}', owner=desk.owner("anna"), delay_s=900)
     description = json.loads((await desk.call("GET", "/openapi.json", anna.token))[1])
 
     async def changed(caller, request):
@@ -200,13 +201,13 @@ async def test_a_failure_shows_its_traceback_and_log_but_not_in_the_error_respon
 
     await desk.network.serve(bill)
     await open_office(desk)
-    anna = client(desk, "anna", "ask bill")
+    anna = client(desk, "anna", "ask bill", "administer")
     await anna("POST", "jobs/bill?id=one&priority=low")
     status, problem = await anna("GET", "jobs/bill/one/result")
     assert (status, "read_price" in str(problem)) == (502, False)
     _, attempts = await anna("GET", "jobs/bill/one/attempts")
     assert ["read_price" in each["traceback"] for each in attempts] == [True, True]
-    shown = await typed(desk, "jobs show anna:one")
+    shown = await typed(desk, f"jobs show {desk.owner('anna')}:one")
     assert "read_price" in shown.partition("traceback of attempt 2:")[2]
     assert (shown.count("WARNING shop: item"), shown.count("\nstate "), " low\n" in shown) == (20, 1, True)
     async with Attempt(desk, "mcp", anna.token, "job", '{"job": "one"}') as call:

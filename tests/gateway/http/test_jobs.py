@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import pytest
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 
 import zmesh
@@ -13,7 +14,10 @@ from tests.gateway.support.simulated import Desk, at_desk
 from tests.gateway.test_authorization import MOMENT_S, Attempt, policy, with_store
 from tests.gateway.test_metrics import samples
 from tests.support.meshes import simulated
+from zmesh.base.model import now_ms
 from zmesh.gateway.metrics import MeshCollector
+from zmesh.security.crypto.keys import load, save
+from zmesh.security.tokens import TokenFile, Tokens
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node_prompt import run_line
 
@@ -61,7 +65,8 @@ async def test_a_job_is_started_once_watched_answered_and_read_as_the_descriptio
         return answer
 
     spawned = [await described("spawn_report", "POST", "jobs/report?id=one", TIDES) for _ in range(2)]
-    assert [(job["id"], job["is_new"]) for job in spawned] == [("anna:one", True), ("anna:one", False)]
+    one = f"{desk.owner('anna')}:one"
+    assert [(job["id"], job["is_new"]) for job in spawned] == [(one, True), (one, False)]
     watch = desk.begin("GET", "/v1/jobs/report/one/events", anna.token)
     assert (await watch.status(), (await watch.event())[1]["question"]) == (200, "Print the report on tides?")
     (job,) = await described("jobs", "GET", "jobs?state=asking")
@@ -121,20 +126,52 @@ async def test_the_jobs_of_others_do_not_exist_for_a_token(desk):
     nothing = await all_that_bert_learns("anna:one")
     await desk.network.remote(report).spawn_as("order-7", "tides")
     made = [(await anna("POST", f"jobs/report{query}", TIDES))[1]["id"] for query in ("?id=one", "")]
-    for job_id in (*made, "order-7"):
+    for job_id in (*made, "anna:one", "order-7"):
         assert await all_that_bert_learns(job_id) == nothing
-    for job_id in ("one", "anna:one", made[1], "order-7"):
+    for job_id in ("one", "anna:one", *made, "order-7"):
         assert (await bert("POST", f"jobs/report?id={job_id}", TIDES))[1]["is_new"]
     assert await ids(anna, "state=asking") == made[::-1]
 
 
+@pytest.mark.parametrize(("given", "name"), [("anna", "anna"), (None, "token-1")])
 @at_desk
-async def test_jobs_pass_to_the_next_token_of_a_name_unless_nobody_has_chosen_that_name(desk):
+async def test_a_new_token_with_a_former_tokens_name_inherits_no_job(desk, given, name):
     await open_office(desk)
-    for given, name, count in (("anna", "anna", 1), (None, "token-1", 0)):
-        await client(desk, given, "ask report")("POST", "jobs/report", TIDES)
+    made = []
+    for _ in range(3):
+        caller = client(desk, given, "ask report")
+        assert await ids(caller) == []
+        for job_id in ("one", f"{name}:one", *made):
+            for method, path in LOOKS + USES:
+                assert (await caller(method, f"jobs/report/{job_id}{path}", YES))[0] == 404
+        assert (await caller("POST", "bulk-jobs/cancel?function=report"))[1]["count"] == 0
+        _, job = await caller("POST", "jobs/report?id=one", TIDES)
+        assert job["is_new"]
+        made.append(job["id"])
         desk.revoke(name)
-        assert len(await ids(client(desk, given, "ask report"))) == count
+    # A program selects the jobs of all tokens with a name, or those of one.
+    statuses = await desk.network.jobs.list(owner=name)
+    assert [status.id for status in statuses] == made[::-1]
+    assert await desk.network.jobs.list(owner=statuses[1].owner) == [statuses[1]]
+
+
+@at_desk
+async def test_a_token_of_an_earlier_release_keeps_its_jobs_and_gets_no_others(desk):
+    await open_office(desk)
+    directory = desk.network.config.home / "simulated"
+    anna = client(desk, "anna", "ask report")
+    stored = load(directory / "tokens.msgpack", TokenFile).tokens
+    save(directory / "tokens.msgpack", TokenFile(tuple(replace(token, stored_owner="") for token in stored)))
+    Tokens(directory).renew("anna", now_ms())
+    for owner in ("anna", "anna~0123456789ab"):
+        await desk.network.jobs.spawn("report", json.dumps(TIDES).encode(), job_id=f"{owner}:one", owner=owner)
+    assert await ids(anna) == await ids(anna, "id=one") == ["anna:one"]
+    assert (await anna("POST", "bulk-jobs/cancel?function=report"))[1]["count"] == 1
+    desk.revoke("anna")
+    assert await ids(client(desk, "anna", "ask report")) == []
+    for owner in ("anna", "anna~0123456789ab"):
+        desk.revoke("anna")
+        assert await ids(client(desk, "anna", "ask report", owner=owner)) == [f"{owner}:one"]
 
 
 @at_desk
@@ -142,29 +179,32 @@ async def test_an_operator_sees_all_jobs_and_uses_those_of_the_functions_that_it
     await open_office(desk)
     await client(desk, "anna", "ask report")("POST", "jobs/report?id=one", TIDES)
     looker, operator = client(desk, "looker", "administer"), client(desk, "operator", "administer", "ask report")
-    assert await ids(looker, "count=1") == await ids(looker, "id=anna:one") == ["anna:one"]
-    assert (await looker("GET", "jobs/report/anna:one/steps"))[0] == 200
-    assert {(await looker(method, f"jobs/report/anna:one{path}", YES))[0] for method, path in USES} == {403}
-    assert (await operator("POST", "jobs/report/anna:one/answer", YES))[0] == 200
-    assert await operator("GET", "jobs/report/anna:one/result") == (200, ["on tides"])
+    one = f"{desk.owner('anna')}:one"
+    assert await ids(looker, "count=1") == await ids(looker, f"id={one}") == [one]
+    assert (await looker("GET", f"jobs/report/{one}/steps"))[0] == 200
+    assert {(await looker(method, f"jobs/report/{one}{path}", YES))[0] for method, path in USES} == {403}
+    assert (await operator("POST", f"jobs/report/{one}/answer", YES))[0] == 200
+    assert await operator("GET", f"jobs/report/{one}/result") == (200, ["on tides"])
 
 
 @at_desk
 async def test_lists_and_watches_lose_what_a_new_policy_forbids(desk):
     await open_office(desk)
+    await desk.network.apply_policy(policy("guest", ["ask >", "administer"]))
     anna, bert = client(desk, "anna", roles=["guest"]), client(desk, "bert", roles=["guest"])
+    one = f"{desk.owner('anna')}:one"
     await anna("POST", "jobs/report?id=one", TIDES)
     for number in range(3):
         await anna("POST", "jobs/double", {"number": number})
     async with (
-        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/anna:one/events") as own,
-        Attempt(desk, "http", bert.token, "GET /v1/jobs/", "report/anna:one/events") as other,
-        Attempt(desk, "http", bert.token, "GET /v1/jobs/", "report/anna:one/result") as result,
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", f"report/{one}/events") as own,
+        Attempt(desk, "http", bert.token, "GET /v1/jobs/", f"report/{one}/events") as other,
+        Attempt(desk, "http", bert.token, "GET /v1/jobs/", f"report/{one}/result") as result,
     ):
         await desk.network.apply_policy(policy("guest", ["ask report"]))
         await asyncio.sleep(MOMENT_S)
         assert [each.is_refused for each in (own, other, result)] == [False, True, True]
-    assert await ids(anna, "count=2") == ["anna:one"]
+    assert await ids(anna, "count=2") == [one]
 
 
 @at_desk
@@ -254,7 +294,7 @@ async def test_only_an_operator_may_unblock_a_job(desk):
     anna = client(desk, "anna", "ask report")
     await anna("POST", "jobs/report?id=one", TIDES)
     callers = anna, client(desk, "looker", "administer"), client(desk, "operator", "administer", "ask report")
-    errors = [(await caller("POST", "jobs/report/anna:one/unblock"))[1]["error"] for caller in callers]
+    errors = [(await caller("POST", f"jobs/report/{desk.owner('anna')}:one/unblock"))[1]["error"] for caller in callers]
     assert errors == ["Refused", "Refused", "WrongJobState"]
 
 
@@ -266,8 +306,8 @@ async def test_an_id_means_the_tokens_own_job_before_that_of_a_program(desk):
         await desk.network.remote(report).spawn_as(job_id, "tea")
         assert await ids(anna, f"id={job_id}") == [job_id]
         await anna("POST", f"jobs/report?id={job_id}", TIDES)
-        assert await ids(anna, f"id={job_id}") == [f"anna:{job_id}"]
-        assert (await anna("POST", f"jobs/report/{job_id}/cancel"))[1]["id"] == f"anna:{job_id}"
+        assert await ids(anna, f"id={job_id}") == [f"{desk.owner('anna')}:{job_id}"]
+        assert (await anna("POST", f"jobs/report/{job_id}/cancel"))[1]["id"] == f"{desk.owner('anna')}:{job_id}"
     long_id = "x" * 200  # too long for a prefix
     await desk.network.remote(report).spawn_as(long_id, "tea")
     assert await ids(anna, f"id={long_id}") == [long_id]
@@ -323,9 +363,10 @@ async def test_output_is_resumed_by_its_last_event_id_until_its_end(desk):
 @at_desk
 async def test_the_results_of_steps_are_withheld_from_restricted_tokens(desk, may, result):
     await open_office(desk)
-    await desk.network.jobs.spawn("report", json.dumps(TIDES).encode(), job_id="one", owner="anna")
+    anna = client(desk, "anna", *may)
+    await desk.network.jobs.spawn("report", json.dumps(TIDES).encode(), job_id="one", owner=desk.owner("anna"))
     await asyncio.sleep(MOMENT_S)
-    _, steps = await client(desk, "anna", *may)("GET", "jobs/report/one/steps")
+    _, steps = await anna("GET", "jobs/report/one/steps")
     assert [step["result"] for step in steps] == [result]
 
 

@@ -68,6 +68,11 @@ class Desk:
     def token(self, name=None, **terms):
         return new_token(self.network, name, **terms)
 
+    def owner(self, name):
+        """The owner of the jobs of the token with this name."""
+        tokens = Tokens(self.network.config.home / "simulated").all(now_ms())
+        return next(token.owner for token in tokens if token.name == name)
+
     def revoke(self, name):
         Tokens(self.network.config.home / "simulated").revoke(name, now_ms())
 

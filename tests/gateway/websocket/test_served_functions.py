@@ -161,6 +161,8 @@ async def test_function_that_the_policy_forbids_is_paused_and_everybody_is_told_
     guests = b'[guests]\nroles = ["guest"]\nmay.offer = ["%b"]\n'
     if party == "desk":
         await desk.network.apply_policy(desks % b"other" + guests % b"add")
+    else:
+        await desk.network.apply_policy(desks % b"add" + guests % b"add")
     client = await Client(desk).begin(token=desk.token(roles=["guest"]))
     assert (await client.ask("serve", name="add"))["op"] == "serving"
     if party != "desk":

@@ -230,7 +230,8 @@ async def test_a_running_machine_comes_back_from_nothing_under_another_host_name
     monkeypatch.setattr("socket.gethostname", lambda: "spare")
     said = await asyncio.to_thread(run_here, "zmesh", "restore", str(tmp_path / "b"), "--json", home=tmp_path)
     assert json.loads(said.stdout).items() >= {"withdrawn": 1, "tokens": ["robot"]}.items()
-    assert b"even if they were revoked after the backup: robot" in said.stdout
+    assert b"have expired, because they may have been revoked after the backup: robot" in said.stdout
+    assert Tokens(tmp_path / "default").all(now_ms()) == []
     assert Keystore(tmp_path, "default").rulings().away_s() > 60
     async with zmesh.AgentNetwork(config(tmp_path, None)) as desk:
         assert (desk.node_id, (await desk.state.get("plan")).data) == ("desk", b"go home")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.security.makers import put_open_policy
 from zmesh.errors import InvitationError, KeystoreError, ProtocolViolation, UsageError
 from zmesh.security import parse_join_string
 from zmesh.security.ca.enrolment import make_request, open_answer
@@ -112,6 +113,7 @@ def test_a_decision_that_cannot_be_stored_is_not_made(tmp_path: Path) -> None:
 
 def test_the_later_change_of_roles_counts_on_both_sides_of_a_partition(tmp_path: Path) -> None:
     desk = founder(tmp_path)
+    put_open_policy(desk)
     vault, phone = with_share(tmp_path, desk), join(tmp_path, desk, invite(desk, roles=("family",)), "phone")
     for role in ("one", "two"):
         desk.administration().set_roles("phone", [role], {}, NOW)
@@ -134,6 +136,7 @@ def test_a_share_cannot_change_the_roles_of_a_holder(tmp_path: Path) -> None:
     rulings = changed.rulings()
     rulings.merge([each.data for each in desk.rulings().signed() if each.ruling.name == "vault"], pytest.fail)
     rulings.store()
+    put_open_policy(changed)
     changed.administration().set_roles("desk", ["guest"], certificate_of(desk), NOW)
     tell(changed, desk)
     assert roles_at(desk, desk) == ()

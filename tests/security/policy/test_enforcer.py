@@ -371,9 +371,18 @@ def test_a_role_must_be_allowed_to_reach_every_agent_that_may_be_chosen(mesh, ac
         mesh.access.check_roles(("driver",), act, target, reached)
     with pytest.raises(Refused, match="does not allow the role guest"):
         mesh.access.check_roles(("guest",), act, target, reached)
-    mesh.access.install(None, observed=DRIVERS)
-    mesh.access.check_roles(("guest",), act, target, reached)
-    assert len(mesh.access.refusals()) == 1
+
+    # Without an enforced policy, every role is really refused. A dry run lists only what it would refuse too.
+    for observed in (None, DRIVERS):
+        mesh.access.install(None, observed=observed)
+        refused_before = mesh.access.refused_total
+        for role in ("guest", "driver"):
+            assert not mesh.access.allows_roles((role,), act, target, reached)
+            with pytest.raises(Refused, match="while no access policy is enforced"):
+                mesh.access.check_roles((role,), act, target, reached, who=role)
+        assert (mesh.access.refused_total, mesh.access.observed_total) == (refused_before + 2, 0)
+        would_refuse = {"guest"} if is_allowed else {"guest", "driver"}
+        assert {refusal.node for refusal in mesh.access.refusals()} == (would_refuse if observed else set())
 
 
 def test_a_node_that_may_send_to_a_party_leaves_the_decision_to_the_receiver(mesh):

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 import zmesh
+from tests.security.makers import OPEN_POLICY
 from tests.security.real.test_audit import entries
 from tests.security.real.test_revoked import incidents, sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
@@ -84,6 +85,7 @@ async def test_ephemeral_machines_neither_vote_nor_hold_a_replica(tmp_path: Path
 @in_loop
 async def test_an_ephemeral_machine_gets_neither_the_authority_nor_rights_by_its_name(tmp_path: Path) -> None:
     async with site_in(tmp_path) as (site, server):
+        await server.apply_policy(OPEN_POLICY)
         await site.start("worker", "worker", server.invite(ephemeral=True, roles=["ci"]))
         await until(lambda: sees(server, "worker"), "the server sees it")
         listing = await server.inventory()
@@ -190,7 +192,7 @@ def test_a_destroyed_machine_fails_no_command_once_it_is_forgotten(tmp_path: Pat
             assert run_via_node("losses", "--all", home=home).returncode == 5
             assert b"zmesh forget" in run_via_node("doctor", home=home).stdout
             assert run_via_node("forget", "runner", home=home).returncode == 0
-        for words in (["losses", "--all"], ["role", "server", "hub"], ["machines"], ["audit", "search", "--all"]):
+        for words in (["losses", "--all"], ["role", "server", "--none"], ["machines"], ["audit", "search", "--all"]):
             done = run_via_node(*words, home=home)
             assert (done.returncode, words) == (0, words), done.stderr
         assert b"runner" not in run_via_node("doctor", home=home).stdout
@@ -326,13 +328,14 @@ async def test_a_policy_that_names_an_ephemeral_machine_later_grants_it_nothing(
     async with site_in(tmp_path) as (site, server):
         for number, capability in enumerate(("echo", "salaries"), start=1):
             await server.register_agent(number, [capability], handler=lambda message: message.payload)
+        await server.apply_policy(OPEN_POLICY)
         guest = await site.start("build", "build", server.invite(ephemeral=True, roles=["guest"]))
         second = await site.start("build", "build/2")
         # A CA that has not heard of the machine yet would sign this policy.
         keystore = Keystore(tmp_path / "server", server.info().mesh)
         authority = keystore.authority()
-        order = PolicyOrder(authority.mesh_id, 1, SERVERS_AND_GUESTS, False, "server", 0)
         rulings = keystore.rulings()
+        order = PolicyOrder(authority.mesh_id, rulings.policy.order.number + 1, SERVERS_AND_GUESTS, False, "server", 0)
         assert rulings.merge([sign_policy(order, authority.sign_ruling)], print)
         rulings.store()
         await until(lambda: not server.allows_roles(["guest"], Act.ASK, "salaries"), "the policy is in force")
@@ -434,9 +437,9 @@ async def leave_event_on(server: zmesh.AgentNetwork, site: Site, policy: bytes) 
     """Let the machine "web" publish an event and leave. Returns the node whose queue group the event waits for."""
     if policy:
         await server.apply_policy(policy)
-    billing = await site.start("billing", "billing", server.invite(roles=["billing"]))
+    billing = await site.start("billing", "billing", server.invite(roles=["billing"] if policy else []))
     async with billing.topic("orders", int).subscribe(queue="billing", durable=True):
-        web = await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))
+        web = await site.start("web", "web", server.invite(roles=["web"] if policy else [], ephemeral=True))
         await until(lambda: node_of(web).record.has_durable_groups, "the publisher knows the group")
     for node in (web, server):
         await until(partial(has_no_member, node), "the subscriber has left")
@@ -503,6 +506,7 @@ async def test_durable_event_of_a_revoked_machine_is_refused_until_it_is_reinsta
 @in_loop
 async def test_signature_and_roles_of_an_ephemeral_machine_outlast_its_certificate(tmp_path: Path) -> None:
     async with site_in(tmp_path) as (site, server):
+        await server.apply_policy(OPEN_POLICY)
         web = node_of(await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))).home.identity
         verifier = Verifier(web.mesh_id, web.authority_public)
         late = BroadcastSigner(web, verifier, lambda: web.period_ms[1] * 2)

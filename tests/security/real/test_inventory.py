@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
+from tests.security.makers import OPEN_POLICY
 from tests.security.real.test_revoked import Machines, machines, sees
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.node.control.handshake.enrolment import enrol
@@ -69,8 +70,8 @@ async def test_a_decision_names_machines_that_are_off_or_cannot_store_it(tmp_pat
 async def test_a_new_role_counts_whatever_certificate_the_machine_shows(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, lamp = mesh["desk"], mesh["lamp"]
-        phone = await mesh.start("phone", join=desk.invite(roles=["family"]))
         await desk.apply_policy(POLICY, timeout_s=PATIENCE_S)
+        phone = await mesh.start("phone", join=desk.invite(roles=["family"]))
         light = await lamp.register_agent(1, ["light"], handler=lambda message: b"on")
         user = await phone.register_agent(2)
         await phone.registry.wait_for_agent(1)
@@ -99,6 +100,7 @@ async def test_holders_of_the_authority_know_and_end_each_others_admissions(tmp_
     async with machines(tmp_path, "desk", "server") as mesh:
         await give_share(mesh, "server")
         desk, server = mesh["desk"], mesh["server"]
+        await desk.apply_policy(OPEN_POLICY, timeout_s=PATIENCE_S)
         for_five, for_two = server.invite(machines=5, roles=["guest"]), server.invite(machines=2)
         await admit(for_five, "stolen")
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.security.makers import OPEN_POLICY
 from tests.tools.programs import node_here, run_here, run_via_node
 
 
@@ -15,8 +16,10 @@ def test_a_machine_that_is_off_is_named_however_the_command_runs(tmp_path: Path)
     home = tmp_path / "desk"
     with node_here(home, "--name", "desk") as desk:
         desk.event("banner")
+        (tmp_path / "policy.toml").write_bytes(OPEN_POLICY)
+        assert run_via_node("policy", "apply", str(tmp_path / "policy.toml"), home=home).returncode == 0
         made = run_via_node("invite", "--machines", "3", "--role", "guest", home=home)
-        assert b"the role 'guest' has no effect" in made.stderr
+        assert b"grants nothing to the role 'guest'" in made.stderr
         join = made.stdout.decode().strip()
         for name in ("laptop", "server"):
             with node_here(tmp_path / name, "--name", name, "--join", join) as node:

@@ -96,10 +96,13 @@ def house(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """Two machines: the hub, with an agent that answers ``echo``, and a guest."""
     hub, guest = tmp_path / "hub", tmp_path / "guest"
     with node_here(hub, "--name", "hub") as first:
+        # A role needs a policy, but the tests begin without one.
+        apply(hub, HOUSE, "observe")
         invited = run_via_node("invite", "--role", "guest", home=hub)
         with node_here(guest, "--name", "phone", "--join", invited.stdout.decode().strip()) as second:
             first.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "phone")
             second.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "hub")
+            lines_of(hub, "policy", "observe", "--stop")
             yield hub, guest
 
 

@@ -23,8 +23,6 @@ from tests.tools.programs import node_here, run_here, run_via_node, soon
 from zmesh.base.model import now_ms
 from zmesh.security.crypto.keys import save
 from zmesh.security.tokens import TokenFile, Tokens
-from zmesh.tools.admin.token import make_on_disk
-from zmesh.tools.framework.options import ClientSettings
 
 
 def ask(url: str, token: str) -> tuple[int, bytes]:
@@ -97,10 +95,25 @@ def test_a_certificate_for_another_machine_is_of_the_mesh_that_browsers_trust(tm
     assert (refused.returncode, b"local names" in refused.stderr) == (2, True)
 
 
-def test_whoever_gives_a_role_that_limits_nothing_is_warned(tmp_path: Path) -> None:
-    assert run_here("zmesh", "init", home=tmp_path).returncode == 0
-    _, told = make_on_disk(ClientSettings(home=tmp_path), "anna", 60.0, ["guest"], [])
-    assert "the mesh has no access policy" in told.lines[1]
+def test_a_token_shares_the_jobs_of_another_only_if_it_is_given_its_owner(tmp_path: Path) -> None:
+    def owner_on(machine: str, *words: str) -> str:
+        assert run_here("zmesh", "init", home=tmp_path / machine).returncode == 0
+        return str(
+            json.loads(run_here("zmesh", "token", "anna", *words, "--json", home=tmp_path / machine).stdout)["owner"]
+        )
+
+    owner = owner_on("desk")
+    assert (
+        owner_on("rack", "--owner", owner) == owner_on("lab", "--curve", "--owner", owner) == owner != owner_on("lamp")
+    )
+    for words in (
+        ("bert", "--owner", owner),
+        ("--owner", owner),
+        ("bert", "--owner", "bert~"),
+        ("bert", "--owner", ""),
+    ):
+        refused = run_here("zmesh", "token", *words, home=tmp_path / "desk")
+        assert (refused.returncode, b"is not the owner of a token with this name" in refused.stderr) == (2, True)
 
 
 def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> None:

@@ -90,7 +90,7 @@ class JobStatus(JsonStruct, frozen=True, kw_only=True):
     caller: str = ""
     """The name of the node that spawned the job, as reported by that node."""
     owner: str = ""
-    """The gateway token that spawned the job, or "" if a program did."""
+    """The gateway token that spawned the job, as ``NAME~SUFFIX``, or "" if a program did."""
     tags: dict[str, str] = {}
     """The labels that the job was spawned with."""
     created_ms: int = 0

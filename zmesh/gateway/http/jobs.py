@@ -306,7 +306,7 @@ async def job_arguments(request: Request, _: NoParams) -> Response:
 
 @operation("GET", "/v1/jobs/{function}/{id}/attempts", NoParams, list[JobAttempt])
 async def job_attempts(request: Request, _: NoParams) -> Response:
-    """The attempts of a job, the oldest first, with their errors, tracebacks and log records."""
+    """The attempts of a job, the oldest first, with their errors. Tracebacks and logs need ``administer``."""
     handle = await _job(request)
     return json_response(await handle.attempts())
 

@@ -277,12 +277,14 @@ class Assistant:
     # -- the assistant's agent -----------------------------------------------------------------------------------------
 
     async def register(self, network: AgentNetwork, rights: ClientRights | None = None) -> Agent:
-        """Register the assistant's agent. Its id is derived from the names of the node and the assistant.
+        """Register the assistant's agent. Its id is derived from the node's name, and its token or its own name.
 
         ``rights`` are those of the token that the assistant has sent to a gateway. Without them, it has its own node.
         """
         rights = rights or ClientRights(network, Frontend.MCP)
-        agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % ID_COUNT
+        # A new token with a former token's name gets another id, and so none of the messages that wait for the old one.
+        identity = rights.owner or self._name
+        agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{identity}".encode()) % ID_COUNT
         capabilities = [self._name] if self.has_builtin_tools and rights.may(OFFER, self._name) else []
         metadata = {"kind": "assistant"}
         if rights.name:

@@ -54,7 +54,7 @@ WRONG_HEADER: Final = -32020  # This JSON-RPC error code means that a header con
 # A request without a version header is assumed to use the newest version that has batches.
 DEFAULT_VERSION: Final = VERSIONS_WITH_BATCHES[0]
 
-# A request is identified by its token's name, its session and its id.
+# A request is identified by its token, its session and its id.
 RequestKey = tuple[str, str, object]
 
 
@@ -197,7 +197,7 @@ async def receive(request: Request) -> Response:
     assistants = _assistants_of(request)
     session = request.headers.get(SESSION_HEADER, "")
     for cancelled_id in received.cancelled:
-        assistants.cancel((caller.name, session, cancelled_id))
+        assistants.cancel((caller.owner, session, cancelled_id))
     if not received.requests:
         return json_response(received.errors, 400) if received.errors else Response(status_code=202)
 
@@ -208,7 +208,7 @@ async def receive(request: Request) -> Response:
     assistant = await assistants.assistant_for(caller, request.query_params.getlist("group"))
     pending = PendingResponses(assistant, received, version, functions)
     for message, task in zip(received.requests, pending.tasks, strict=True):
-        assistants.track((caller.name, session, message["id"]), task)
+        assistants.track((caller.owner, session, message["id"]), task)
 
     methods = [message["method"] for message in received.requests]
     listens_for_changes = version == CURRENT_VERSION and LISTEN in methods

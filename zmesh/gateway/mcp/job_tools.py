@@ -199,7 +199,7 @@ def _summary(status: JobStatus) -> Json:
 
 
 async def _diagnosis(job: ClientJob) -> Json:
-    """The ends of the last attempt's traceback and log."""
+    """The ends of the last attempt's traceback and log, if the assistant may read them."""
     attempts = await job.attempts()
     if not attempts:
         return {}

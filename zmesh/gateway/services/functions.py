@@ -56,11 +56,6 @@ def is_hidden(rights: ClientRights, agent: AgentNode | None) -> bool:
     return name is not None and not rights.may(ASK, name)
 
 
-def hidden_functions(rights: ClientRights) -> set[str]:
-    """The functions that are being served, and that the caller may not ask."""
-    return {name for name in _served(rights) if not rights.may(ASK, name)}
-
-
 async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     """Like ``registry.watch()``, but without the functions that the client may not call.
 

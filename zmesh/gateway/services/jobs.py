@@ -5,8 +5,8 @@ that were started with its own token. That token is the job's *owner*. A local u
 and is the owner "".
 
 An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs, but still needs
-``ask`` to change a job or read its data. Only an operator can raise a job's priority above normal, or exceed the
-function's time limit.
+``ask`` to change a job or read its data. Only an operator can raise a job's priority above normal, exceed the
+function's time limit, or read tracebacks and logs.
 
 ``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
 from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority
+from zmesh.base.owners import exact_owner
 from zmesh.errors import NotJoined, Refused, UnknownFunction, UnknownJob, UsageError
 from zmesh.frontend.authorization import ClientRights
-from zmesh.functions.jobs.diagnostics.visibility import without_hidden
 from zmesh.functions.jobs.options import CAPPED_TAG
-from zmesh.gateway.services.functions import ASK, hidden_functions, unknown_function
+from zmesh.gateway.services.functions import ASK, unknown_function
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -91,7 +91,7 @@ class ClientJobs:
     ) -> ClientJob:
         """Start a job, at most once per ``job_id``.
 
-        The owner's name is prepended to ``job_id``, so different owners can choose the same id.
+        The owner is prepended to ``job_id``, so different owners can choose the same id.
         """
         self.rights.check(ASK, function)
         await self._check_options(function, options)
@@ -210,7 +210,7 @@ class ClientJobs:
             self.rights.check(ASK, function)
         found: list[JobStatus] = []
         while len(found) < limit:
-            page = await read_page(owner=self.owner, before=before)
+            page = await read_page(owner=exact_owner(self.owner), before=before)
             found += page
             # Filter the earlier pages again too, because the rights may have changed during the read.
             found = [status for status in found if self.rights.may(ASK, status.function)]
@@ -235,7 +235,7 @@ class ClientJobs:
         """Retry or cancel all matching jobs that the caller may change. Returns the number of jobs per function."""
         jobs = self.rights.network.jobs
         # None selects the jobs of all owners.
-        owner = None if self._is_operator() else self.owner
+        owner = None if self._is_operator() else exact_owner(self.owner)
         if owner is None:
             self.rights.check(*ADMINISTER_MESH)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
@@ -290,11 +290,14 @@ class ClientJobs:
         return status.owner == self.owner or self._is_operator()
 
     def _has_own_prefix(self, job_id: str) -> bool:
-        # The prefix is unambiguous, because an owner's name never contains a colon.
+        # The prefix is unambiguous, because an owner never contains a colon.
         return not self.owner or job_id.startswith(f"{self.owner}:")
 
     def _prefixed_id(self, job_id: str) -> str:
-        return job_id if self._has_own_prefix(job_id) else f"{self.owner}:{job_id}"
+        if self._has_own_prefix(job_id):
+            return job_id
+        # A client may write its token's name in place of the whole owner.
+        return f"{self.owner}:{job_id.removeprefix(f'{self.rights.name}:')}"
 
     def _unknown_job_error(self, job_id: str, function: str | None) -> UnknownJob:
         """Return the error for a job that does not exist, or that belongs to somebody else."""
@@ -356,22 +359,15 @@ class ClientJob:
         return [replace(step, result="") for step in steps]
 
     async def attempts(self) -> Sequence[JobAttempt]:
-        """Return the job's attempts, with their tracebacks and logs.
+        """Return the job's attempts. Only a client with the ``administer`` right gets their tracebacks and logs.
 
-        Tracebacks and logs can reveal the job's arguments, so the client must be allowed to read the arguments. Code
-        from other functions is redacted, unless the client is allowed to call those functions.
+        Those show the worker's source code, and whatever it has logged, which may concern other callers.
         """
         attempts = await self._require_full_access().attempts()
         self._require_full_access()
-        rights = self._jobs.rights
-        if rights.may(ASK, _ALL_FUNCTIONS):
+        if self._jobs.rights.may(*ADMINISTER_MESH):
             return attempts
-        redact = partial(without_hidden, may_call=partial(rights.may, ASK), hidden=hidden_functions(rights))
-        shown = []
-        for attempt in attempts:
-            log = [replace(record, message=redact(record.message)) for record in attempt.log]
-            shown.append(replace(attempt, traceback=redact(attempt.traceback), log=log))
-        return shown
+        return [replace(attempt, traceback="", log=[]) for attempt in attempts]
 
     async def arguments_json(self) -> bytes | None:
         """Return the job's arguments as JSON, or None once the job is done."""

@@ -16,6 +16,8 @@ const MS_PER_CHILD = 10; // added to that, because each child is a read of the s
 const PRIORITIES = ["low", "", "high", "critical"];
 const CHILD_ORDER = ["failed", "blocked", "asking", "running", "queued", "cancelled", "done"];
 const WITHHELD = "Not shown, because this token may not call the job's function.";
+const NO_TRACEBACK = "This attempt has no traceback, or this token lacks the permission administer.";
+const NO_LOG = "No log records are stored for this job, or this token lacks the permission administer.";
 
 /** The status is read each second. What somebody types stays for as long as its question does. */
 export class JobPage {
@@ -214,7 +216,7 @@ function showAttempts(attempts) {
         [node, began && moment(began), began && ended && duration(ended - began)].filter(Boolean).join(" · "),
       );
       write(error, errorOf(attempt));
-      write(row.lastChild, attempt.traceback || errorOf(attempt) || "This attempt has no traceback.");
+      write(row.lastChild, attempt.traceback || errorOf(attempt) || NO_TRACEBACK);
     },
   );
 }
@@ -228,7 +230,7 @@ function showLog(attempts) {
     text((record) => record.logger),
     text((record) => record.message),
   ];
-  fill($("job-log"), records, byIndex, columns, attempts ? "No log records are stored for this job." : WITHHELD);
+  fill($("job-log"), records, byIndex, columns, attempts ? NO_LOG : WITHHELD);
 }
 
 function showChildren(children) {

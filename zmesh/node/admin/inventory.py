@@ -130,7 +130,7 @@ class MeshInventory:
         return {machine.name for machine in issuers if online.isdisjoint((machine.name, machine.home))}
 
     async def warnings(self) -> tuple[str, ...]:
-        """Return a warning for each role that a machine has, but that the policy does not mention."""
+        """Return a warning for each role that a machine has, but that no policy restricts or mentions."""
         # ``_ContactRecorder.store`` reports an inventory that cannot be accessed.
         with suppress(KeystoreError):
             inventory = await in_thread(self._home.inventory)

@@ -33,11 +33,11 @@ from zmesh.security.ca.former_names import EPHEMERAL_LIFE_MS
 from zmesh.security.ca.inventory import (
     Inventory,
     InvitationStatus,
+    check_new_roles,
     is_revoked,
     key_names_of,
     machines_by_invitation,
     named_machines,
-    named_roles,
     role_warnings,
 )
 from zmesh.security.crypto.certificates import VerifiedCertificate, is_ephemeral, prove, show_time
@@ -395,6 +395,10 @@ class Administration:
             raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
         if standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
+        # Roles can always be taken away, so only those that the machine lacks need a policy.
+        current = () if self._inventory is None else self._inventory.roles_of(subject, now_ms)
+        added = [role for role in roles if role not in current]
+        check_new_roles(added, self._rulings, otherwise="leave the machine without it")
         records = self._inventory_records(now_ms)
         warnings = self._warnings_about_rejoining(name, subject, roles, records, now_ms)
 
@@ -402,7 +406,7 @@ class Administration:
         is_marked = any(entry.holder == subject and is_ephemeral(entry.certificate) for entry in records.machines)
         stored = with_ephemeral_mark(roles) if is_marked else tuple(roles)
         ruling = self._writer.issue_amendment(Amendment.setting_roles(subject, stored), f"{name}/roles", now_ms)
-        return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
+        return Outcome((ruling,), warnings=(*role_warnings(roles, self._rulings), *warnings))
 
     def _warnings_about_rejoining(
         self, name: str, subject: bytes, roles: Sequence[str], records: InventoryRecords, now_ms: int

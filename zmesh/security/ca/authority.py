@@ -488,13 +488,15 @@ class Authority(HoldsSecrets):
         *,
         needs_name: bool = False,
         names: NameRules | None = None,
+        has_policy: Callable[[], bool] = lambda: True,
     ) -> EnrolAnswer:
         """Redeem an invitation, and return the answer for the joining machine. Raises ``InvitationError``.
 
         The invitation is marked as used on the disk before this returns. Only the same machine may ask again, in case
         the answer was lost. The caller must check that the connection was authenticated with ``request.curve_public``.
         ``is_taken(name, holder)`` returns whether the name was certified elsewhere, for other keys, and
-        ``is_withdrawn(label)`` whether rulings forbid the invitation.
+        ``is_withdrawn(label)`` whether rulings forbid the invitation. Unless ``has_policy()``, an invitation with a
+        role admits no new machine.
 
         If another machine has the requested name, the new one gets a numbered form of it. With ``needs_name`` it is
         refused with ``NameTaken`` instead, unless it is ephemeral, and the invitation stays unused.
@@ -502,7 +504,7 @@ class Authority(HoldsSecrets):
         holder = _check_request(request)
         name_rules = names or NameRules()
         with self._store.transaction(now_ms) as records:
-            invitation = self._redeem(records, request, holder, is_withdrawn, now_ms)
+            invitation = self._redeem(records, request, holder, is_withdrawn, has_policy, now_ms)
             if EPHEMERAL_MARK in invitation.roles:
                 reserved = name_rules.named_by_policy()
                 name = _find_free_name(records, request.name, holder, is_taken, name_rules, reserved)
@@ -536,6 +538,7 @@ class Authority(HoldsSecrets):
         request: EnrolRequest,
         holder: bytes,
         is_withdrawn: Callable[[str], bool],
+        has_policy: Callable[[], bool],
         now_ms: int,
     ) -> IssuedInvitation:
         """Check the request's invitation, and count one use of it in ``records``. Raises ``InvitationError``."""
@@ -546,10 +549,18 @@ class Authority(HoldsSecrets):
         label = label_of(request.invitation_id)
         if is_withdrawn(label):
             raise InvitationError(f"the invitation was withdrawn: {_CREATE_INVITATION}")
-        if not self._has_redeemed(records, label, request.name, holder):
+        is_new_machine = not self._has_redeemed(records, label, request.name, holder)
+        if is_new_machine:
             check_unused(invitation, holder)
             invitation.count_use(holder)
         check_unexpired(invitation, now_ms)
+        roles = without_ephemeral_mark(invitation.roles)
+        # The policy may have been removed since the invitation was created. The error also undoes the use.
+        if is_new_machine and roles and not has_policy():
+            raise InvitationError(
+                f"the invitation gives the role {roles[0]!r}, but the mesh has no access policy that restricts it: run "
+                "`zmesh policy apply FILE` on a CA machine, and try again. The join string is still valid"
+            )
         return invitation
 
     def _has_redeemed(self, records: AuthorityRecords, label: str, wanted: str, holder: bytes) -> bool:

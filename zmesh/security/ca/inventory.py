@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
-from zmesh.errors import KeystoreError, ProtocolViolation
-from zmesh.security.ca.authority import Authority, AuthorityStore
+from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
+from zmesh.security.ca.authority import Authority, AuthorityStore, check_roles
 from zmesh.security.crypto.certificates import is_ephemeral, is_genuine, prove
 from zmesh.security.crypto.keys import show_fingerprint
 from zmesh.security.inventory_file import InventoryFile, InventoryRecords, InvitationEntry, MachineEntry, combined
@@ -48,6 +48,8 @@ UNNAMED_ROOT_CA: Final = "the machine that founded the mesh"
 PAGE_BYTES: Final = 12_000
 # This many departed ephemeral machines are remembered, so that they can be revoked by name.
 MAX_DEPARTED: Final = 128
+# The second remedy for an invitation whose role is refused.
+OMIT_ROLE: Final = "omit the role to admit a machine that may do everything"
 
 
 @exported_from("zmesh.security")
@@ -81,7 +83,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     home: str = ""
     """If this entry is only an additional name of a machine with a CA, the main name of that machine."""
     warnings: tuple[str, ...] = ()
-    """Warnings about roles that the policy does not mention."""
+    """Warnings about roles that no enforced policy restricts, or that the policy does not mention."""
     is_ephemeral: bool = False
     """Whether the machine is ephemeral: it never votes, and is forgotten after it has gone."""
 
@@ -273,9 +275,10 @@ class Inventory:
         changes = self.rulings.role_changes()
         machines = [self._describe_machine(entry, changes) for entry in records.machines]
         if warns and any(machine.roles for machine in machines):
-            named = named_roles(self.rulings)
             machines = [
-                machine if machine.is_revoked else replace(machine, warnings=role_warnings(machine.roles or (), named))
+                machine
+                if machine.is_revoked
+                else replace(machine, warnings=role_warnings(machine.roles or (), self.rulings))
                 for machine in machines
             ]
         machines += self._known_only_by_revocation(records, machines)
@@ -317,9 +320,12 @@ class Inventory:
         reached = tuple(self.own)[:1]  # This machine is listed once, under its main name.
         return Reach(reached, tuple(Unreached(name, "not_asked", why) for name in others))
 
-    def warnings_of(self, roles: Sequence[str]) -> tuple[str, ...]:
-        """Return a warning for each of these roles that the policy does not mention."""
-        return role_warnings(roles, named_roles(self.rulings)) if roles else ()
+    def roles_of(self, holder: bytes, now_ms: int) -> tuple[str, ...]:
+        """Return the current roles of the machine with this key hash, as far as they are known."""
+        for entry in self._records(now_ms).machines:
+            if entry.holder == holder:
+                return self._describe_machine(entry, self.rulings.role_changes()).roles or ()
+        return ()
 
     def _describe_machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
         """Build the public description of a machine from its entry, its certificate and the rulings about it."""
@@ -474,10 +480,27 @@ def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> boo
     return rulings.is_withdrawn(label) or any(is_revoked(machine, rulings) for machine in admitted)
 
 
-def named_roles(rulings: Rulings) -> frozenset[str] | None:
-    """Return the roles that the enforced or the observed policy mentions, or None without a readable policy."""
-    parties = _parties_of(rulings.policy)
-    return frozenset(role for party in parties for role in party.roles) if parties else None
+def has_policy(rulings: Rulings) -> bool:
+    """Whether a policy is enforced or observed."""
+    return rulings.policy is not None and any(texts_of(rulings.policy.order))
+
+
+def is_policy_enforced(rulings: Rulings) -> bool:
+    """Whether a policy is enforced, and not only observed."""
+    if rulings.policy is None:
+        return False
+    enforced, _ = texts_of(rulings.policy.order)
+    return bool(enforced)
+
+
+def check_new_roles(roles: Sequence[str], rulings: Rulings, otherwise: str) -> None:
+    """Raise ``UsageError`` if a role is invalid, or if no policy restricts it. ``otherwise`` is a second remedy."""
+    check_roles(roles)
+    if roles and not has_policy(rulings):
+        raise UsageError(
+            f"the role {roles[0]!r} needs an access policy that says what it may do, and this mesh has none: run "
+            f"'zmesh policy apply FILE' first, or {otherwise}"
+        )
 
 
 def named_machines(rulings: Rulings) -> frozenset[str]:
@@ -500,15 +523,37 @@ def _parties_of(signed: SignedPolicy | None) -> tuple[Party, ...]:
     return tuple(parties)
 
 
-def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[str, ...]:
+def role_warnings(roles: Sequence[str], rulings: Rulings) -> tuple[str, ...]:
+    """A sentence for each role of a machine that no policy restricts, and for each that no policy names."""
+    if not roles:
+        return ()
+    warnings = []
+    if not is_policy_enforced(rulings):
+        warnings += [f"no policy is enforced, so a machine with the role {role!r} may do everything" for role in roles]
+    return (*warnings, *_unnamed_role_warnings(roles, rulings))
+
+
+def token_role_warnings(roles: Sequence[str], rulings: Rulings) -> tuple[str, ...]:
+    """Like ``role_warnings``, for the roles of a token."""
+    if not roles:
+        return ()
+    warnings = []
+    if not is_policy_enforced(rulings):
+        warnings.append("the policy is only observed, so this token may do nothing until you run 'zmesh policy apply'")
+    return (*warnings, *_unnamed_role_warnings(roles, rulings))
+
+
+def _unnamed_role_warnings(roles: Sequence[str], rulings: Rulings) -> list[str]:
     """A sentence for each role that the policy does not name. That is no error, because a later policy may."""
-    if named is None:
-        return tuple(f"the mesh has no policy, so the role {role!r} has no effect" for role in roles)
-    return tuple(
+    parties = _parties_of(rulings.policy)
+    if not parties:
+        return []
+    named = frozenset(role for party in parties for role in party.roles)
+    return [
         f"the policy grants nothing to the role {role!r}{nearest(role, named) if named else ', or to any other'}"
         for role in roles
         if role not in named
-    )
+    ]
 
 
 def warnings_about(machines: Iterable[Machine]) -> list[str]:

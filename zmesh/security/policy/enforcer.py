@@ -1,4 +1,4 @@
-"""Access control on one node, by the policy in force. Without a policy, everything is allowed.
+"""Access control on one node, by the policy in force. Without a policy, members may do everything, and roles nothing.
 
 Callers ask when messages arrive, and name the sender that the connection has authenticated. ``AccessControl`` looks up
 the node and its agents in the registry, and asks the policy. It caches its decisions until one of these changes.
@@ -599,15 +599,30 @@ class AccessControl:
 
         ``reached`` has the agents that a message may go to. It is also allowed if the caller may send to each of them.
         """
-        return self.enforced is None or self._policy_allows_roles(self.enforced, roles, act, target, reached)
+        if self.enforced is None:
+            # Only a policy gives a role its permissions.
+            return not roles
+        return self._policy_allows_roles(self.enforced, roles, act, target, reached)
 
     def check_roles(
         self, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int] = (), who: str = ""
     ) -> None:
         """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
         rule = partial(self._policy_allows_roles, roles=roles, act=act, target=target, reached=reached)
-        if not self._evaluate(who or self._own_node_id, _describe_act(act, target), rule):
-            raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
+        who = who or self._own_node_id
+        what = _describe_act(act, target)
+        subject = f"the role {' or '.join(roles)}"
+        if roles and self.enforced is None:
+            # A dry run lists only what its own policy refuses, but the audit log gets a real refusal in any case.
+            if self.observed is not None and not rule(self.observed):
+                self.count_refusal(who, what, count=1, is_logged=True)
+            self.audit_refusal(UnauditedRefusal(machine_of(who), what, RefusalCause.NO_GRANT, False), count=1)
+            raise Refused(
+                f"the mesh does not allow {subject} to {what}, because a role grants nothing while no access policy is "
+                "enforced: run 'zmesh policy apply', or use a token that has --may instead of --role"
+            )
+        if not self._evaluate(who, what, rule):
+            raise Refused(self.explain(subject, act, target))
 
     def _policy_allows_roles(
         self, policy: Policy, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int]

@@ -8,9 +8,7 @@ import pytest
 import zmesh
 from tests.support.jobs import serving
 from tests.support.meshes import simulated
-from zmesh.base.process.tracebacks import OMISSION
 from zmesh.functions.jobs.diagnostics.labels import read_label
-from zmesh.functions.jobs.diagnostics.visibility import WITHHELD, without_hidden
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.network import node_of
 
@@ -57,8 +55,7 @@ async def test_the_culprit_is_retried_after_its_backoff_and_then_fails(mesh):
     await asyncio.sleep(40)
     await evict()
     assert (await culprit.status()).state == "failed"
-    assert [attempt.traceback for attempt in await culprit.attempts()] == [STACK + OMISSION] * 2
-    assert without_hidden((await culprit.attempts())[0].traceback, lambda name: name == "work", ()) == WITHHELD
+    assert [attempt.traceback for attempt in await culprit.attempts()] == [STACK] * 2
     assert await outcomes(innocent) == ["moved", "moved", "running"]
 
 

@@ -4,5 +4,4 @@
 - ``differences``: the arguments in which a blocked job differs from its history.
 - ``labels``: stack frames that name their job, so that the stack dump of a hung worker identifies the job.
 - ``timeline``: the latest steps of a job, without their results.
-- ``visibility``: which functions a traceback shows, and what a restricted token may read of it.
 """

@@ -13,6 +13,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from zmesh.base.owners import exact_owner, name_of_owner
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter
@@ -68,7 +69,7 @@ class _JobTable:
 
         _UNDECODABLE        have arguments that a worker could not decode
         _OF_FORMAT % N      need a worker that knows storage format N
-        an owner (a str)    were spawned by that gateway token
+        an owner (a str)    were spawned by a gateway token with that name
     """
 
     def __init__(self) -> None:
@@ -124,7 +125,7 @@ class _JobTable:
             if record.format and not record.has_ended:
                 names += (_OF_FORMAT % record.format,)
             if record.owner:
-                names += (record.owner,)
+                names += (name_of_owner(record.owner),)
                 size_bytes = 0 if record.has_ended else backlog_bytes(record.backlog_class)
                 self.backlog_bytes[record.owner] += size_bytes if is_added else -size_bytes
                 if not self.backlog_bytes[record.owner]:
@@ -252,10 +253,11 @@ class JobIndex:
         # after its tag, and the jobs in ``_TIMED`` and ``_BLOCKED`` have the tag of queued jobs.
         possible_tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in state_buckets)
         key_prefix = self._store.keys.status + wanted.id_prefix
-        possible_keys = self._table.buckets.get(wanted.owner, {}) if wanted.owner else self._table.entries
+        owner_bucket = name_of_owner(wanted.owner or "")
+        possible_keys = self._table.buckets.get(owner_bucket, {}) if wanted.owner else self._table.entries
 
         # Search the owner's jobs, or else those in the wanted states. Copy them, since the loop below has an ``await``.
-        candidates = list(self._table.candidates([wanted.owner] if wanted.owner else state_buckets))
+        candidates = list(self._table.candidates([owner_bucket] if wanted.owner else state_buckets))
         found: list[KeyValue] = []
         for number, entry in enumerate(reversed(candidates), start=1):
             if not number % BATCH:
@@ -275,7 +277,7 @@ class JobIndex:
         """Whether a job's state, owner and creation time pass the filter ``wanted``."""
         return (
             wanted.includes_time(record.created_ms)
-            and wanted.owner in (None, record.owner)
+            and wanted.owner in (None, name_of_owner(record.owner), exact_owner(record.owner))
             and wanted.state in (None, self._store.state_of(record))
         )
 

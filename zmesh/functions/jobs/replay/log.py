@@ -13,7 +13,6 @@ import msgspec
 from zmesh.base.interpreter.patches import observe_log_records
 from zmesh.base.interpreter.stacks import format_traceback, truncate
 from zmesh.functions.jobs.diagnostics.attempts import put_log
-from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.status import JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KIB, Put
@@ -80,12 +79,9 @@ class AttemptLog:
         if record.exc_info and record.exc_info[1] is not None:
             message += "\n" + format_traceback(record.exc_info[1])
         message = truncate(attempt.credentials.mask(message), MAX_MESSAGE_BYTES)
-        # A traceback may show other mesh functions. Add a heading for each, so that it can be hidden from readers who
-        # may not call that function. The headings lengthen the message, so it is truncated again below.
-        message = with_headings(message, attempt.context.store.function)
         level = truncate(record.levelname, MAX_NAME_BYTES)
         name = truncate(record.name, MAX_NAME_BYTES)
-        self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, truncate(message, MAX_MESSAGE_BYTES)))
+        self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, message))
         self._added_count += 1
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True

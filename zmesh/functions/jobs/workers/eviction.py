@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from zmesh.base.process.tracebacks import OMISSION
 from zmesh.functions.jobs.diagnostics.attempts import latest_attempt, put_attempt
 from zmesh.functions.jobs.options import RetryPolicy
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, JobRecord, read_record, unchanged, without_worker_fields
@@ -92,9 +91,7 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
         return ()
 
     error = {"error_type": "WorkerHung", "error_text": f"the job's worker {hang.reason}, and was killed"}
-    # A supervisor cannot tell which functions the frames belong to. Marking the traceback as truncated (``OMISSION``)
-    # makes the gateway hide all of it from restricted tokens.
-    write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack + OMISSION, **error))
+    write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack, **error))
     record = replace(without_worker_fields(record), failures=record.failures + 1, crashes=0, details=None, **error)
 
     if record.failures > policy.retries:

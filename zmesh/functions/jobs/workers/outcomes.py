@@ -21,7 +21,6 @@ from zmesh.errors import InvalidArguments, NetworkError
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
-from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.output.batches import JOB_OUTPUT
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.attempt import AttemptContext
@@ -143,7 +142,7 @@ async def store_failure(
     record = replace(without_worker_fields(attempt.claim.record), crashes=0, data_bytes=attempt.journal.data_bytes)
     error_type, text = describe_error(error)
     text = attempt.credentials.mask(text)[:MAX_TEXT_CHARS]
-    traceback = with_headings(attempt.credentials.mask(format_traceback(raised)), attempt.context.store.function)
+    traceback = attempt.credentials.mask(format_traceback(raised))
     record, attempt_writes = attempt_end_writes(
         attempt, log, record, outcome="failed", error_type=error_type, error_text=text, traceback=traceback
     )

@@ -38,7 +38,7 @@ from zmesh.registry.protocol.handshake import (
 )
 from zmesh.security.ca.authority import Authority, NameTaken
 from zmesh.security.ca.enrolment import EnrolAnswer, EnrolRequest, seal_answer
-from zmesh.security.ca.inventory import is_withdrawn
+from zmesh.security.ca.inventory import has_policy, is_withdrawn
 from zmesh.security.ca.name_reuse import NameReuse
 from zmesh.security.crypto.certificates import Identity, VerifiedCertificate, Verifier, is_ephemeral, prove
 from zmesh.security.crypto.keys import holder_of, key_names
@@ -320,6 +320,7 @@ class HandshakeServer:
                 names=NameReuse(
                     authority, self._rulings, self._identity.node_id, self._ephemeral_machines.has_departed
                 ),
+                has_policy=lambda: has_policy(self._rulings),
             )
             self._enrolled[enrol] = _CachedEnrolment(now, answer)
         return self._enrolled[enrol].answer
