@@ -81,6 +81,20 @@ class Partition:
     ended_at: float
 
 
+@dataclass(frozen=True)
+class RoleProbe:
+    """What the hub says about roles after a step. ``enforced`` is None without a policy."""
+
+    at: float
+    enforced: Policy | None
+    # Whether the policy grants its rights to roles, instead of machines.
+    is_by_role: bool
+    # A token with the role of this machine may call this capability.
+    allowed: frozenset[tuple[str, str]]
+    # This is None if a policy is enforced or observed, so that the hub was not asked for a new role.
+    is_new_role_refused: bool | None
+
+
 @dataclass
 class History:
     # The policies in force, in the order of their signing. A dry run repeats the one before it.
@@ -89,6 +103,7 @@ class History:
     partitions: list[Partition] = field(default_factory=list)
     processes: list[Process] = field(default_factory=list)
     messages: list[Message] = field(default_factory=list)
+    role_probes: list[RoleProbe] = field(default_factory=list)
     audit_entries: list[AuditEntry] = field(default_factory=list)
     # At their ends, the nodes reported dead letters or losses of these messages.
     reported_ids: set[str] = field(default_factory=set)

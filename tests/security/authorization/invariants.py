@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import product
 from math import inf
 
 from tests.security.authorization import policy as oracle
@@ -30,7 +31,7 @@ class Violation:
 
 
 def check_all(history: History) -> Iterator[Violation]:
-    for check in check_rights, check_addresses, check_delivery, check_refusals, check_audit:
+    for check in check_rights, check_addresses, check_delivery, check_refusals, check_audit, check_roles:
         yield from check(history)
 
 
@@ -122,6 +123,23 @@ def check_audit(history: History) -> Iterator[Violation]:
             yield Violation("a refusal is missing from the audit log", f"{message}: {message.error}")
         else:
             unused[index] -= 1
+
+
+def check_roles(history: History) -> Iterator[Violation]:
+    """A token's role has exactly what the enforced policy grants it, and without any policy nobody gets a new role.
+
+    Machines that have a role keep working without a policy, which the other checkers require.
+    """
+    for probe in history.role_probes:
+        expected = {
+            (machine, capability)
+            for machine, capability in product(oracle.GUESTS, oracle.CAPABILITIES)
+            if oracle.role_may_ask(probe.enforced, machine, capability, by_role=probe.is_by_role)
+        }
+        if wrong := sorted(probe.allowed ^ expected):
+            yield Violation("a role has other rights than the policy grants", f"{wrong} at {probe.at:.2f} s")
+        if probe.is_new_role_refused is False:
+            yield Violation("a machine gets a role without a policy", f"at {probe.at:.2f} s")
 
 
 def _deliveries(history: History) -> Iterator[tuple[Message, Delivery]]:

@@ -54,6 +54,11 @@ def may_receive(policy: Policy, receiver: str, topic: str, *, in_queue_group: bo
     return topic in rights.subscribe or (topic in rights.watch and not in_queue_group)
 
 
+def role_may_ask(enforced: Policy | None, machine: str, capability: str, *, by_role: bool) -> bool:
+    """Whether a token with a machine's role may call a capability. Only an enforced policy can grant that."""
+    return enforced is not None and by_role and capability in enforced[machine].ask
+
+
 def draw_policy(rng: random.Random) -> Policy:
     def some(names: Sequence[str], share: float = 0.7) -> list[str]:
         return [name for name in names if rng.random() < share]

@@ -26,6 +26,13 @@ def test_an_event_returns_to_a_slow_member_if_its_substitute_is_forbidden_or_die
     assert main(["--seed", "3326"]) == 0
 
 
+@pytest.mark.ablation
+def test_a_role_that_allows_everything_without_a_policy_is_found(monkeypatch, capsys):
+    monkeypatch.setattr(AccessControl, "allows_roles", lambda *_: True)
+    assert main(["--seed", "3"]) == 1
+    assert "a role has other rights than the policy grants" in capsys.readouterr().out
+
+
 def test_the_seeds_of_ci_cover_every_feature():
     plans = [draw_plan(seed) for seed in range(1, CI_END)]
     steps = [step for plan in plans for step in plan.steps]

@@ -7,20 +7,21 @@ import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Coroutine
 from contextlib import closing, nullcontext
-from itertools import starmap
+from itertools import product, starmap
 from math import inf
 from typing import Any
 
 from tests.security.authorization import invariants
 from tests.security.authorization.application import Application
-from tests.security.authorization.history import Delivery, History, Partition, Process
+from tests.security.authorization.history import Delivery, History, Partition, Process, RoleProbe
 from tests.security.authorization.plan import Apply, Plan, Program, Replace, Revoke, Step, Stop
-from tests.security.authorization.policy import GUESTS, HUB, OPEN, role_of, text_of
-from zmesh import NetworkError
+from tests.security.authorization.policy import CAPABILITIES, GUESTS, HUB, OPEN, Policy, role_of, text_of
+from zmesh import NetworkError, UsageError
+from zmesh.security import Act
 from zmesh.security.ca.administration import revocations
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
 from zmesh.testing import Host, Simulation, SimulationFailure, direct
-from zmesh.testing.authority import certify
+from zmesh.testing.authority import administration_of, certify
 from zmesh.testing.environment.machine import SimulatedMachine
 
 # A start, a stop or a command that takes this long hangs.
@@ -53,6 +54,9 @@ class Trial:
         # The running programs, by the ids of their agents.
         self._applications: dict[int, Application] = {}
         self._applied_at_ms: list[int] = []
+        self._enforced: Policy | None = None
+        # Whether a policy is enforced or observed.
+        self._has_policy = False
 
     async def run(self) -> None:
         plan = self._plan
@@ -60,9 +64,11 @@ class Trial:
         for program in plan.programs:
             await self._start(program)
         await asyncio.sleep(PAUSE_S)
+        self._probe_roles()
         for step in plan.steps:
             await self._perform(step)
             await self._send(2, PAUSE_S)
+            self._probe_roles()
 
         await self._apply(Apply(OPEN))
         await self._wait_for_last_messages()
@@ -117,6 +123,8 @@ class Trial:
     async def _apply(self, step: Apply) -> None:
         policies = self.history.policies
         policies.append(policies[-1] if step.is_dry_run else step.policy or OPEN)
+        self._enforced = self._enforced if step.is_dry_run else step.policy
+        self._has_policy = step.policy is not None
         self._applied_at_ms.append(self._simulation.host(HUB).wall_ms)
         self._log(f"policy {len(policies) - 1}: {step}")
         text = "" if step.policy is None else text_of(step.policy, by_role=self._plan.has_roles)
@@ -163,6 +171,27 @@ class Trial:
         await asyncio.sleep(wait_s)
 
     # -- what the nodes know -------------------------------------------------------------------------------------------
+
+    def _probe_roles(self) -> None:
+        """Record the hub's decisions about roles. If they are right, asking changes nothing."""
+        network = self._hub.network
+        allowed = frozenset(
+            (machine, capability)
+            for machine, capability in product(GUESTS, CAPABILITIES)
+            if network.allows_roles([role_of(machine)], Act.ASK, capability)
+        )
+        is_refused = None if self._has_policy else self._is_new_role_refused()
+        self.history.role_probes.append(RoleProbe(self._now, self._enforced, self._plan.has_roles, allowed, is_refused))
+
+    def _is_new_role_refused(self) -> bool:
+        host = self._simulation.host(HUB)
+        member = next(machine for machine in GUESTS if machine not in self.history.revoked)
+        administration = administration_of(host, self._hub.network.config.mesh_name)
+        try:
+            administration.set_roles(member, ["new"], {}, host.wall_ms)
+        except UsageError as error:
+            return "needs an access policy" in str(error)
+        return False
 
     def oldest_version(self) -> int:
         """The oldest policy that a running node has. A revoked machine, which gets no new ones, does not count."""

@@ -80,7 +80,7 @@ def test_a_command_leaves_its_user_and_its_outcome(home: Path) -> None:
 
 def test_switches_and_roles_are_written_down(home: Path) -> None:
     run_here("zmesh", "state", "restore", "gone.sqlite", "--strong", home=home)
-    put_open_policy(Keystore(home, "default"))
+    put_open_policy(Keystore(home, "lab"))
     run_here("zmesh", "invite", "--role", "guest", "--address", "tcp://10.0.0.1:7650", home=home)
     assert "state restore gone.sqlite --strong  -- failed" in lines(home, "search", "restore")[0]
     assert "for one machine with the role guest" in lines(home, "search", "invitation.made")[0]

@@ -97,6 +97,7 @@ def test_a_certificate_for_another_machine_is_of_the_mesh_that_browsers_trust(tm
 
 def test_a_token_shares_the_jobs_of_another_only_if_it_is_given_its_owner(tmp_path: Path) -> None:
     def owner_on(machine: str, *words: str) -> str:
+        (tmp_path / machine).mkdir(mode=0o700)
         assert run_here("zmesh", "init", home=tmp_path / machine).returncode == 0
         return str(
             json.loads(run_here("zmesh", "token", "anna", *words, "--json", home=tmp_path / machine).stdout)["owner"]
