@@ -89,7 +89,7 @@ class RoleProbe:
     enforced: Policy | None
     # Whether the policy grants its rights to roles, instead of machines.
     is_by_role: bool
-    # A token with the role of this machine may call this capability.
+    # A token with the role of this machine may publish to this topic.
     allowed: frozenset[tuple[str, str]]
     # This is None if a policy is enforced or observed, so that the hub was not asked for a new role.
     is_new_role_refused: bool | None

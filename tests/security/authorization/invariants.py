@@ -132,9 +132,9 @@ def check_roles(history: History) -> Iterator[Violation]:
     """
     for probe in history.role_probes:
         expected = {
-            (machine, capability)
-            for machine, capability in product(oracle.GUESTS, oracle.CAPABILITIES)
-            if oracle.role_may_ask(probe.enforced, machine, capability, by_role=probe.is_by_role)
+            (machine, topic)
+            for machine, topic in product(oracle.GUESTS, oracle.TOPICS)
+            if oracle.role_may_publish(probe.enforced, machine, topic, by_role=probe.is_by_role)
         }
         if wrong := sorted(probe.allowed ^ expected):
             yield Violation("a role has other rights than the policy grants", f"{wrong} at {probe.at:.2f} s")

@@ -54,9 +54,9 @@ def may_receive(policy: Policy, receiver: str, topic: str, *, in_queue_group: bo
     return topic in rights.subscribe or (topic in rights.watch and not in_queue_group)
 
 
-def role_may_ask(enforced: Policy | None, machine: str, capability: str, *, by_role: bool) -> bool:
-    """Whether a token with a machine's role may call a capability. Only an enforced policy can grant that."""
-    return enforced is not None and by_role and capability in enforced[machine].ask
+def role_may_publish(enforced: Policy | None, machine: str, topic: str, *, by_role: bool) -> bool:
+    """Whether a token with a machine's role may publish to a topic. Only an enforced policy can grant that."""
+    return enforced is not None and by_role and may_publish(enforced, machine, topic)
 
 
 def draw_policy(rng: random.Random) -> Policy:

@@ -15,7 +15,7 @@ from tests.security.authorization import invariants
 from tests.security.authorization.application import Application
 from tests.security.authorization.history import Delivery, History, Partition, Process, RoleProbe
 from tests.security.authorization.plan import Apply, Plan, Program, Replace, Revoke, Step, Stop
-from tests.security.authorization.policy import CAPABILITIES, GUESTS, HUB, OPEN, Policy, role_of, text_of
+from tests.security.authorization.policy import GUESTS, HUB, OPEN, TOPICS, Policy, role_of, text_of
 from zmesh import NetworkError, UsageError
 from zmesh.security import Act
 from zmesh.security.ca.administration import revocations
@@ -176,9 +176,9 @@ class Trial:
         """Record the hub's decisions about roles. If they are right, asking changes nothing."""
         network = self._hub.network
         allowed = frozenset(
-            (machine, capability)
-            for machine, capability in product(GUESTS, CAPABILITIES)
-            if network.allows_roles([role_of(machine)], Act.ASK, capability)
+            (machine, topic)
+            for machine, topic in product(GUESTS, TOPICS)
+            if network.allows_roles([role_of(machine)], Act.PUBLISH, topic)
         )
         is_refused = None if self._has_policy else self._is_new_role_refused()
         self.history.role_probes.append(RoleProbe(self._now, self._enforced, self._plan.has_roles, allowed, is_refused))

@@ -89,6 +89,21 @@ async def test_a_stalled_member_returns_messages_whose_receipts_were_never_used(
     assert members.got[2][:4] == jobs(4, 4)
 
 
+@pytest.mark.parametrize("count", [2, 8, 50])
+@simulated
+async def test_a_stalled_member_gets_messages_back_if_its_substitute_closes(mesh: SimulatedMesh, count: int) -> None:
+    a, b = await mesh.pair()
+    stalled = await idle_member(b, 1)
+    await members_known(a, 1)
+    await burst(await a.register_agent(7), jobs(count))
+    substitute = await idle_member(a, 2)
+    await until(lambda: a.statistics().queued_moved >= count // 2, "the substitute has its share")
+    await substitute.close()
+    async with asyncio.timeout(30):
+        received = [(await anext(stalled)).payload for _ in range(count)]
+    assert sorted(received) == sorted(jobs(count))
+
+
 @simulated
 async def test_every_message_to_a_node_that_dies_during_the_bursts_is_counted_as_lost(mesh: SimulatedMesh) -> None:
     a = await mesh.node("a")
