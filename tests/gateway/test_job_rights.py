@@ -157,7 +157,7 @@ def test_every_operation_on_jobs_is_checked_on_every_path_in_both_stores(tmp_pat
                 "python": by_python(phone.jobs),
                 "attached client": by_python(client.jobs),
                 "command": by_command(phone, await phone.register_agent()),
-                "token": by_token(session, new_token(phone, "anna")),
+                "token": by_token(session, new_token(phone, "anna", owner="anna")),
             }
             await check_rights(desk, paths)
             assert "attached" in repr(client)
