@@ -304,7 +304,7 @@ def test_loop_sees_the_attempt_and_rejects_a_durable_event(api, node):
         wait_until_unsubscribed(node)
     with topic.subscribe(queue="billing", durable=True) as events:
         event = events.receive(PATIENCE_S)
-    assert (attempts, event.value) == ([1, 2], 1)
+    assert (attempts, event.value, event.attempt) == ([1, 2], 1, 1)
 
 
 @attached

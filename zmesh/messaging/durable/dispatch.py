@@ -210,6 +210,9 @@ class InboxDispatcher:
         self._to_deliver.append(dispatched)
         self._schedule()
 
+    def has_mailbox(self, agent_id: int) -> bool:
+        return agent_id in self._mailboxes
+
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
@@ -251,9 +254,7 @@ class InboxDispatcher:
             self._runtime.tracing.follow(headers)
         mailbox = self._mailboxes.get(stored.to_agent)
         if mailbox is None:
-            dispatched.error = "the agent was closed before it handled the message"
-            dispatched.is_over = True
-            self._on_progress(dispatched)
+            self._may_continue(dispatched)  # The inbox takes the span back.
             return
 
         delivery_id = self._next_id

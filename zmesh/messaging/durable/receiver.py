@@ -559,7 +559,9 @@ class DurableInbox:
     def _may_continue(self, dispatched: DispatchedSpan) -> bool:
         """Whether a handler may get the next message of a span. If not, the rest is held, or refused soon."""
         if not self._policy.is_revoked(dispatched.span):
-            is_held = self.machine.holds_work and dispatched.span.is_reassignable
+            # A message that its closed agent has never seen has not failed, so it uses up no attempt.
+            is_closed = not self._dispatcher.has_mailbox(dispatched.stored.to_agent)
+            is_held = is_closed or (self.machine.holds_work and dispatched.span.is_reassignable)
             if is_held and dispatched.is_unstarted:
                 self.work.take_back_unstarted(dispatched)
                 self._runtime.loop.call_soon(self._advance)

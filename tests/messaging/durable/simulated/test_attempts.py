@@ -236,3 +236,28 @@ async def test_graceful_restarts_count_no_attempt(mesh, to, grace_period_s, coun
         await desk.agent(WORKER, ["work"], handler=handle)
     await mesh.until(lambda: len(attempts) == count, 80)
     assert set(attempts.values()) == {1}
+
+
+@pytest.mark.parametrize("to", [WORKER, zmesh.Capability("work")])
+@pytest.mark.parametrize("open_s", [None, 0, 1])
+@directed
+async def test_agent_that_is_closed_before_it_reads_uses_up_no_attempt(mesh, to, open_s):
+    shop, desk = await pair(mesh, durable_attempts=2)
+
+    async def open_and_close():
+        agent = await desk.network.register_agent(WORKER, ["work"])
+        if open_s is not None:
+            await asyncio.sleep(open_s)
+        await agent.close()
+
+    first = await desk.agent(WORKER, ["work"])
+    await asyncio.sleep(1)
+    await send(shop, [b"0", b"1"], to)
+    await asyncio.sleep(1)
+    await desk.call(first.close)
+    for _ in range(4):
+        await desk.call(open_and_close)
+        await asyncio.sleep(0.2)
+    await desk.agent(WORKER, ["work"], handler=(got := []).append)
+    await mesh.until(lambda: len(got) == 2, 10)
+    assert [(message.payload, message.attempt) for message in got] == [(b"0", 1), (b"1", 1)]
