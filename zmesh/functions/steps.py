@@ -33,12 +33,10 @@ from zmesh.errors import UsageError
 from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
-from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
 from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, stable_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
-from zmesh.serialization.mismatch import warn_once
 from zmesh.serialization.recording.canonical import canonical, qualified_name
 from zmesh.serialization.recording.contents import SCALARS, ArgumentCopies, ContentsCheckpoint
 from zmesh.serialization.wire import write_in_utc
@@ -99,7 +97,7 @@ class Step:
         # Most work can be skipped for scalar arguments, because none of them is a context, and none can change.
         self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
         self.id = step_id
-        # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly examined.
+        # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly compared.
         self.has_chosen_id = step_id is not None and not is_wrapped
         self._is_wrapped = is_wrapped
         # A replay uses a recorded result only if this many of the ``checksums`` agree. ``MAX_PATHS`` means all.
@@ -365,24 +363,8 @@ class Step:
         return {key: mutable[key] for key in sorted(mutable, key=str)}
 
     def checkpoint(self) -> ContentsCheckpoint:
-        """Save the contents of the arguments, as far as they are tracked. Warn once about an argument that is not."""
-        arguments = self.mutable_arguments()
-        if not self.has_chosen_id:
-            return ContentsCheckpoint(arguments.values())
-        # A step with a chosen id may have huge arguments. ``TrackedArgument`` takes a snapshot, or *baseline*, of each
-        # object within its limits, and only samples the larger ones. Save just the objects with a complete snapshot.
-        saved: set[int] = set()
-        for key, argument in arguments.items():
-            tracked = TrackedArgument(argument)
-            saved.update(id(baseline.value) for baseline in tracked.baselines.values() if baseline.is_complete)
-            if not tracked.is_fully_tracked:
-                names: dict[int | str, str] = dict(enumerate(self._parameters.positional))
-                warn_once(
-                    f"the argument {names.get(key, key)} of the step {qualified_name(self.call.func)} is too large to "
-                    "track all changes to it, so a resumed job may lack some of them. That is harmless if the step "
-                    "only reads it or appends to it. Otherwise, return the new values from the step, or omit its id"
-                )
-        return ContentsCheckpoint(arguments.values(), saved)
+        """Save the contents of the arguments."""
+        return ContentsCheckpoint(self.mutable_arguments().values())
 
     # -- results -------------------------------------------------------------------------------------------------------
 

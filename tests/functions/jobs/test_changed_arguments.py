@@ -84,6 +84,8 @@ CHANGES = {
     "nested": (lambda: {(1, 2): ([], []), (3, 4): ([], [])}, lambda value: value[1, 2][1].append(1)),
     "bytearray": (lambda: bytearray(range(251)) * 99, lambda value: value.extend(b"end")),
     "array": (lambda: np.arange(90_000.0).reshape(300, 300).T, lambda value: value.__setitem__((1, 2), -1)),
+    "array of objects": (lambda: np.full((2, 3), None).T, lambda value: value.__setitem__((1, 0), [1, 2])),
+    "object in an array": (lambda: np.array([{}, "a"], object), lambda value: value[0].update(a=1)),
     "dataclass": (Chat, lambda value: setattr(value, "text", "new")),
     "model": (Usage, lambda value: (setattr(value, "tokens", 1), setattr(value, "more", 2), value.tools.append("a"))),
     "struct": (lambda: Point(1), lambda value: setattr(value, "x", 2)),
@@ -98,6 +100,12 @@ def test_a_recorded_change_makes_an_equal_value(case):
     value = make()
     assert recorded(value, repr) == b""
     assert repr(replayed(make(), recorded(value, change))) == repr(value) != repr(make())
+
+
+def test_a_change_through_a_view_of_every_other_byte_is_restored():
+    restored = bytearray(6)
+    replayed(memoryview(restored)[::2], recorded(memoryview(bytearray(6))[::2], lambda view: view.__setitem__(1, 7)))
+    assert list(restored) == [0, 0, 7, 0, 0, 0]
 
 
 def test_restored_objects_keep_their_identity():

@@ -13,7 +13,7 @@ import enum
 import operator
 import sys
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from functools import cached_property, lru_cache
 from types import MemberDescriptorType
@@ -85,10 +85,9 @@ def has_contents(value: Any) -> bool:
     kind = kind_of(value)
     if kind is ObjectKind.OTHER:
         return not callable(value) and hasattr(value, "__dict__") and is_data(contents_of(value))
-    if kind is ObjectKind.BUFFER:
-        if isinstance(value, memoryview):
-            return value.c_contiguous
-        return not (_is_array(value) and value.dtype.hasobject)
+    if kind is ObjectKind.BUFFER and _is_array(value):
+        # In an array of records, a field that holds objects has neither bytes nor items to compare.
+        return _is_object_array(value) or not value.dtype.hasobject
     return kind is not ObjectKind.IMMUTABLE
 
 
@@ -100,6 +99,10 @@ def is_data(contents: Contents) -> bool:
 
 def _is_array(buffer: object) -> bool:
     return not isinstance(buffer, bytearray | memoryview)
+
+
+def _is_object_array(buffer: Any) -> bool:
+    return _is_array(buffer) and buffer.dtype.kind == "O"
 
 
 @lru_cache(CACHED_CLASSES)
@@ -120,8 +123,10 @@ def contents_of(value: Any) -> Contents:
     if kind is ObjectKind.SET:
         return dict.fromkeys(value)
     if kind is ObjectKind.BUFFER:
+        # The first item has an array's type and shape. The chunks follow, or the items of an array of objects.
+        if _is_object_array(value):
+            return [_layout(value), *value.ravel().tolist()]
         data = value.tobytes() if _is_array(value) else bytes(value)
-        # The first item has an array's type and shape. The chunks follow.
         return [_layout(value), *(data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))]
 
     # The contents of an instance are its ``__dict__`` and its slots, without the values of cached properties.
@@ -149,7 +154,7 @@ def set_contents(value: Any, contents: Any) -> None:
         value.difference_update(value.difference(contents))
         value.update(list(contents))
     elif kind is ObjectKind.BUFFER:
-        _set_buffer(value, contents[0], b"".join(contents[1:]))
+        _set_buffer(value, contents[0], contents[1:])
     else:
         for name in contents_of(value):
             if name not in contents:
@@ -159,24 +164,29 @@ def set_contents(value: Any, contents: Any) -> None:
             assign(value, name, part)
 
 
-def _set_buffer(buffer: Any, layout: str, data: bytes) -> None:
+def _set_buffer(buffer: Any, layout: str, parts: list[Any]) -> None:
     if layout != _layout(buffer):
         raise ValueError("the array has another shape or type")
-    if _is_array(buffer):
-        buffer[...] = sys.modules["numpy"].frombuffer(data, buffer.dtype).reshape(buffer.shape)
-    elif isinstance(buffer, memoryview):
-        buffer.cast("B")[:] = data
+    if _is_object_array(buffer):
+        # ``fromiter`` keeps a part that is a list as one item, instead of making it another dimension.
+        buffer[...] = sys.modules["numpy"].fromiter(parts, object, len(parts)).reshape(buffer.shape)
+    elif _is_array(buffer):
+        buffer[...] = sys.modules["numpy"].frombuffer(b"".join(parts), buffer.dtype).reshape(buffer.shape)
+    elif isinstance(buffer, bytearray):
+        buffer[:] = b"".join(parts)
+    elif buffer.c_contiguous:
+        buffer.cast("B")[:] = b"".join(parts)
     else:
-        buffer[:] = data
+        buffer[:] = memoryview(b"".join(parts)).cast(buffer.format, buffer.shape)
 
 
-def objects_in(contents: Contents, only: Container[int] | None = None) -> list[tuple[Any, Any]]:
-    """The parts that are no scalars, each with its key or index. ``only`` limits them to those with these ids."""
+def objects_in(contents: Contents) -> list[tuple[Any, Any]]:
+    """The parts that are no scalars, each with its key or index."""
     parts = contents.values() if isinstance(contents, dict) else contents
     if SCALARS.issuperset(map(type, parts)):
         return []
     pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
-    return [(key, part) for key, part in pairs if type(part) not in SCALARS and (only is None or id(part) in only)]
+    return [(key, part) for key, part in pairs if type(part) not in SCALARS]
 
 
 def token_of(part: object) -> object:
@@ -201,19 +211,19 @@ class ContentsCheckpoint:
     """The contents that some values, and the data within them, had at one time.
 
     Instead of a deep copy, the checkpoint keeps a shallow copy of each mutable object. So it can tell which objects
-    have changed, and restore them in place. ``only`` limits it to the objects with these ids.
+    have changed, and restore them in place.
     """
 
-    def __init__(self, values: Iterable[Any], only: set[int] | None = None) -> None:
+    def __init__(self, values: Iterable[Any]) -> None:
         # Each object with its saved contents, by the object's id.
         self._saved: dict[int, tuple[Any, Contents]] = {}
-        pending = [value for value in values if only is None or id(value) in only]
+        pending = list(values)
         # The list grows while it is traversed.
         for value in pending:
             if id(value) not in self._saved and kind_of(value) is not ObjectKind.OTHER and has_contents(value):
                 contents = contents_of(value)
                 self._saved[id(value)] = value, contents
-                pending += [part for _, part in objects_in(contents, only)]
+                pending += [part for _, part in objects_in(contents)]
 
     def copies_if_changed(self, *, ignore: Callable[[object], bool]) -> ArgumentCopies | None:
         """Return a source of copies with the saved contents, or None if at most the ignored objects have changed."""

@@ -222,15 +222,8 @@ class Scope:
         """Take snapshots of the arguments, so that a replay can repeat the changes that the step makes to them."""
         # Only a step with an id can have arguments that are not serializable, such as API clients.
         has_id = operation.step is not None and operation.step.id is not None
-        # If that id comes from the user, and not from ``as_step``, large arguments are tracked only in part.
-        is_limited = operation.step is not None and operation.step.has_chosen_id
         watch = ArgumentWatch(
-            self.objects,
-            operation.scope_id,
-            operation.label,
-            operation.arguments,
-            may_have_clients=has_id,
-            is_limited=is_limited,
+            self.objects, operation.scope_id, operation.label, operation.arguments, may_have_clients=has_id
         )
         return StepChanges(self.attempt, watch)
 

@@ -5,6 +5,5 @@ list.
 
 - ``steps``: connects the changes of one step with the job's history.
 - ``changes``: records and reapplies these changes.
-- ``baselines``: snapshots of the arguments, within limits.
 - ``edits``: the stored form of a change.
 """

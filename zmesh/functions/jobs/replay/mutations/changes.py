@@ -17,25 +17,20 @@ A snapshot cannot show who made a change. Other code may have modified the objec
 - If the job's own code made the change, that code makes it again in a replay, so nothing needs restoring.
 - If a concurrent step may have made the change, running that step again could apply the change twice. zmesh blocks the
   job instead of running that step.
-
-A large argument is tracked only in part, and the baseline of a large collection starts with only a sample in its
-``contents``. ``Baseline.complete()`` fills in the rest, on the assumption that items were only appended, and returns
-the full earlier contents. If the sampled items have changed, it returns ``UNKNOWN``.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-from collections import ChainMap, deque
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline, TrackedArgument
-from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, EditReader, EditWriter, ObjectPath
+from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, Baseline, EditReader, EditWriter, ObjectPath
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch
 from zmesh.serialization.recording.canonical import canonical
@@ -62,9 +57,10 @@ MAX_REASON_CHARS: Final = 150
 # The following reasons complete the error message for changes that a replay cannot restore.
 TOO_LARGE: Final = "they are too large for the job's history"
 NOT_YET_RECORDED: Final = "the worker stopped before it had recorded them"
-UNTRACKED: Final = "an argument is too large to track all changes to it"
 OTHER_ARGUMENTS: Final = "the arguments differ from those that it had"
 CONFLICT: Final = "the job's own code has changed the same object while the step ran"
+# A stored patch of the formats 7 to 14 may have this problem. It then says only that a large object has changed.
+UNTRACKED: Final = "an argument is too large to track all changes to it"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 # An object that a traversal has yet to visit: its path, the object, and whether a replay may skip changes to it.
@@ -149,7 +145,6 @@ class ArgumentWatch:
         (None, 3)                 It is the third object that concurrent steps have added to a shared argument.
 
     ``may_have_clients`` says that the arguments may contain objects that are not plain data, such as API clients.
-    ``is_limited`` says that large arguments are tracked only in part (see ``baselines.py``).
     """
 
     def __init__(
@@ -160,7 +155,6 @@ class ArgumentWatch:
         arguments: Mapping[Any, Any],
         *,
         may_have_clients: bool,
-        is_limited: bool = True,
     ) -> None:
         self.has_started = False  # The caller sets this when the step begins to run.
         self.is_entangled = False
@@ -182,22 +176,9 @@ class ArgumentWatch:
         # This counts the objects that other steps have added to the arguments.
         self._added_object_count = 0
 
-        # A large argument is tracked only in part. A few more of its objects, the *sentinels*, serve as spot checks: if
-        # one has changed, untracked objects have probably changed too, so the change is recorded as unrestorable.
-        # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
-        tracked_arguments = [TrackedArgument(value, is_limited) for value in arguments.values()]
-        tracked_arguments.sort(key=lambda argument: argument.is_fully_tracked)
-        tracked: dict[int, Baseline] = {}
-        restorable: set[int] = set()
-        for argument in tracked_arguments:
-            tracked.update(argument.baselines)
-            restorable |= argument.baselines.keys() - argument.sentinels
-        # An object stays a sentinel only if no argument tracks it as an ordinary object.
-        self._sentinels = tracked.keys() - restorable
-
         is_optional = False
         roots: list[_Unvisited] = [((key,), value, is_optional) for key, value in arguments.items()]
-        for path, baseline in self._register_baselines(roots, prepared=tracked):
+        for path, baseline in self._register_baselines(roots):
             self._watch(baseline, path)
         for abandoned in objects.abandoned:
             self._watch_abandoned_step(abandoned)
@@ -211,18 +192,12 @@ class ArgumentWatch:
                 self._from_abandoned_steps.add(baseline)
                 self._watch(baseline, (abandoned._step_id, *path))
 
-    def _register_baselines(
-        self, roots: list[_Unvisited], prepared: dict[int, Baseline] | None
-    ) -> list[tuple[ObjectPath, Baseline]]:
+    def _register_baselines(self, roots: list[_Unvisited]) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, baseline)`` for each object in ``roots``, and for the objects nested in those.
 
-        An object that another step is watching keeps its registered baseline. Any other object gets a new one:
-
-        - For a step's arguments, it comes from ``prepared``. Nested objects that have neither are not visited.
-        - For objects that a step has added, ``prepared`` is None. All are visited, and their snapshots are taken here.
+        An object that another step is watching keeps its registered baseline. Any other object gets a new one.
         """
         registered = self._objects.baselines
-        ids_to_visit = None if prepared is None else ChainMap(prepared, registered)
         found = {}
         pending = [*roots]
         # The list grows while it is traversed.
@@ -230,21 +205,16 @@ class ArgumentWatch:
             if id(value) in found:
                 continue
             baseline = registered.get(id(value))
-            prepared_baseline = prepared.get(id(value)) if prepared else None
             if baseline is None:
                 if not has_contents(value):
                     continue
-                baseline = prepared_baseline or Baseline(value, self._cached_contents(value))
+                baseline = Baseline(value, self._cached_contents(value))
                 baseline.is_optional = is_optional or (self._may_have_clients and not is_data(baseline.contents))
                 registered[id(value)] = baseline
-            elif prepared_baseline is not None and prepared_baseline.is_complete:
-                # This step tracks the object in full, but the existing baseline may be only a sample. Complete it now,
-                # before this step can change the object.
-                baseline.complete()
             found[id(value)] = path, baseline
 
             # Everything within an optional object or an undeclared attribute is optional too.
-            parts = objects_in(baseline.contents, ids_to_visit)
+            parts = objects_in(baseline.contents)
             if parts:
                 undeclared = _undeclared_attributes(value, baseline.contents)
                 for key, part in parts:
@@ -271,9 +241,10 @@ class ArgumentWatch:
     def _scan_for_changes(self) -> list[Baseline]:
         """Read the watched objects afresh, and return the baselines of those that have changed."""
         self._current_contents = {}
-        suspects = filter(Baseline.may_have_changed, self._paths)
         return [
-            baseline for baseline in suspects if not is_same(baseline.complete(), self._cached_contents(baseline.value))
+            baseline
+            for baseline in self._paths
+            if not is_same(baseline.contents, self._cached_contents(baseline.value))
         ]
 
     def _objects_by_path(self) -> KnownObjects:
@@ -323,12 +294,10 @@ class ArgumentWatch:
         patches = []
         for baseline in changed:
             value = baseline.value
-            before = baseline.complete()
+            before = baseline.contents
             sizes = len(before), len(self._cached_contents(value))
             patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
             try:
-                if before is UNKNOWN or id(value) in self._sentinels:
-                    raise ValueError(UNTRACKED)
                 patch.edit = _encode(writer.edit(before, value))
             except EDIT_ERRORS as error:
                 patch.problem = encodable(str(error)[:MAX_REASON_CHARS])
@@ -361,7 +330,7 @@ class ArgumentWatch:
         self._rebuild_sets()
         for baseline in list(self._paths):
             has_no_other_watch = len(baseline.watches) == 1
-            if has_no_other_watch or not baseline.is_complete:
+            if has_no_other_watch:
                 continue
             contents = self._cached_contents(baseline.value)
             if is_same(baseline.contents, contents):
@@ -379,7 +348,7 @@ class ArgumentWatch:
         Those had no path when the steps began, so they get the path (None, serial number).
         """
         roots: list[_Unvisited] = [((), part, container.is_optional) for part in objects]
-        for _, added in self._register_baselines(roots, prepared=None):
+        for _, added in self._register_baselines(roots):
             for watch in container.watches:
                 if added not in watch._paths:
                     watch._added_object_count += 1
@@ -413,7 +382,7 @@ class ArgumentWatch:
         reader = EditReader(known)
         # A stored patch may say only that a large object has changed, even if the job's own code changed it.
         # Skip such a patch if that code has brought the object to the same size again.
-        repeated = {_path_and_new_size(patch) for patch in patches_by_job if patch.problem != UNTRACKED}
+        repeated = {_path_and_new_size(patch) for patch in patches_by_job}
         for patch in recorded.patches:
             if patch.problem == UNTRACKED and _path_and_new_size(patch) in repeated:
                 continue
@@ -436,9 +405,9 @@ class ArgumentWatch:
             raise ValueError(patch.problem)
         baseline = known[patch.path]
         value = baseline.value
-        before = baseline.complete()
+        before = baseline.contents
         recorded_size, _ = patch.sizes
-        has_other_size = before is UNKNOWN or (isinstance(before, list) and len(before) != recorded_size)
+        has_other_size = isinstance(before, list) and len(before) != recorded_size
         if kind_of(value).name != patch.kind or has_other_size:
             raise ValueError(OTHER_ARGUMENTS)
 
@@ -490,7 +459,8 @@ class ArgumentWatch:
 class KnownObjects(dict[ObjectPath, Baseline]):
     """The objects in a step's arguments, by path.
 
-    A stored history can name an object that is too large to be tracked. Such an object is looked up when it is needed.
+    An object that the arguments contain twice is listed under its shortest path. A stored history of the formats 7 to
+    14 may use another path, which is looked up when it is needed.
     """
 
     def __missing__(self, path: ObjectPath) -> Baseline:
@@ -498,12 +468,10 @@ class KnownObjects(dict[ObjectPath, Baseline]):
         parent_path = path[:-1]
         parent = self[parent_path] if parent_path else None
         if parent is not None and not parent.has_advanced:
-            for key, part in objects_in(parent.complete()):
-                child_path = (*parent_path, _path_element(key))
-                if child_path not in self and has_contents(part):
-                    baseline = Baseline(part, contents_of(part))
-                    baseline.watches = parent.watches
-                    self[child_path] = baseline
+            by_id = {id(baseline.value): baseline for baseline in self.values()}
+            for key, part in objects_in(parent.contents):
+                if id(part) in by_id:
+                    self.setdefault((*parent_path, _path_element(key)), by_id[id(part)])
         if path not in self:
             raise ValueError(OTHER_ARGUMENTS)
         return self[path]
@@ -530,7 +498,7 @@ def _merge(kind: ObjectKind, before: Contents, present: Contents, target: Conten
     For example, a list was ``[a]`` ``before`` the step, and the job has appended ``b``, so ``present`` is ``[a, b]``.
     If ``target`` is ``[a, copy of b, c]``, the result is ``[a, b, c]``.
     """
-    # A buffer holds only bytes, and so no objects that the job could refer to.
+    # A buffer has a fixed position for each part, so there are no added items to find.
     if kind is ObjectKind.BUFFER or is_same(present, before):
         return target
     if isinstance(target, dict):

@@ -32,7 +32,6 @@ import msgspec
 
 from zmesh.functions.jobs.replay.classes import loaded_object
 from zmesh.functions.jobs.replay.errors import snapshots_of
-from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline
 from zmesh.serialization.encoding import Mismatch, reader_of
 from zmesh.serialization.graph import Record
 from zmesh.serialization.recording.contents import (
@@ -52,12 +51,30 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
-# The *known* objects were in the arguments when the step began. The ``Baseline`` of each has the object as ``value``,
-# and ``complete()`` returns its contents at that time. A large collection is only sampled, so its old contents are
-# ``UNKNOWN`` if it has changed other than by appending.
-Known = Mapping[ObjectPath, Baseline]
 # ``_snapshots(Any)`` returns the serializer for the values that are stored as a whole.
 _snapshots: Final = cache(snapshots_of)
+
+
+class Baseline:
+    """A shallow snapshot of an object that was passed to a running step. Edits are relative to its ``contents``."""
+
+    __slots__ = ("contents", "has_advanced", "is_optional", "is_shared", "value", "watches")
+
+    def __init__(self, value: Any, contents: Contents) -> None:
+        self.value = value
+        self.contents = contents
+        # This is true if a replay may skip a change to the object, as it may for an API client's internal state.
+        self.is_optional = False
+        # This is true if two steps have had the object in their arguments at the same time.
+        self.is_shared = False
+        # This is true if ``contents`` includes the changes of a concurrent step.
+        self.has_advanced = False
+        # This ordered set has the ``ArgumentWatch`` of each step that uses this snapshot.
+        self.watches: dict[Any, None] = {}
+
+
+# The *known* objects were in the arguments when the step began.
+Known = Mapping[ObjectPath, Baseline]
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
@@ -154,8 +171,8 @@ class EditWriter:
             return ["value", number, _snapshots(Any).write(value)]
         # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
         # [*state.items, item]`` stores only ``item``.
-        if replaced_path is not None and (before := self._known[replaced_path].complete()) is not UNKNOWN:
-            return ["copy", number, replaced_path, self.edit(before, value)]
+        if replaced_path is not None:
+            return ["copy", number, replaced_path, self.edit(self._known[replaced_path].contents, value)]
         edit = self.edit([] if cls is list else {}, value)
         if cls in CONTAINERS.values():
             return [cls.__name__, number, edit]
@@ -233,11 +250,8 @@ class EditReader:
         return value
 
     def _new_copy(self, number: int, original: Baseline, edit: list[Any]) -> Any:
-        before = original.complete()
-        if before is UNKNOWN:
-            raise ValueError("the job's own code has changed a large argument while the step ran")
         value = self._new[number] = copy(original.value)
-        set_contents(value, self.edited(before, edit))
+        set_contents(value, self.edited(original.contents, edit))
         return value
 
     def _new_instance(self, number: int, cls: Any, edit: list[Any]) -> Any:
