@@ -71,7 +71,7 @@ class CallOptions(TypedDict, total=False):
     """Calls and jobs with a higher priority go first wherever they wait."""
 
     idempotent: bool
-    """The function may run twice: if its worker is lost, another one gets the call."""
+    """The function may run twice: another worker gets the call if its own is lost, and a job does not record it."""
 
     hedge_after_s: float | None
     """Call a second worker too if the first has not answered after this many seconds. Only with ``idempotent``."""

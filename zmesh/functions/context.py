@@ -163,6 +163,11 @@ class JobInvocation(Invocation):
         """Whether the job still runs, and on the current event loop."""
         raise NotImplementedError
 
+    @property
+    def records_calls(self) -> bool:
+        """Whether a remote call that the current task makes now must become a step."""
+        raise NotImplementedError
+
     def stop_and_fail(self, error: Exception) -> None:
         """Fail the attempt, whatever its function does from now on."""
         raise NotImplementedError

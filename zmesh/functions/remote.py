@@ -28,7 +28,7 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee
-from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.context import RUNNING_JOB, JobInvocation
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.introspection.proxies import FunctionProxy
@@ -125,12 +125,25 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         return self._callee.pack(args, kwargs, names, info)
 
     async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        job = RUNNING_JOB.get()
+        if job is not None and job.records_calls and not self._backend.options.get("idempotent"):
+            # The step calls this remote again. That call is inside a step, and so is sent.
+            return await self._as_step(job, args, kwargs)
         payload = await self._pack(args, kwargs) if self._signature is None else self._callee.pack(args, kwargs, ())
         try:
             return await self._backend.call(payload)
         except Exception as error:
             # Break the reference cycle between the error and its traceback, so that the stack frames can be freed.
             release_locals(error)
+            raise
+
+    def _as_step(self, job: JobInvocation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Awaitable[Any]:
+        try:
+            return job.step(Step(self, args, kwargs))
+        except UsageError:
+            # The arguments cannot be serialized. Prefer the error of an ordinary call, which names the parameter.
+            if self._signature is not None:
+                self._callee.pack(args, kwargs, ())
             raise
 
     def _items(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
@@ -196,6 +209,8 @@ class Remote(BaseRemote, Generic[P, R]):
     Exceptions that the function declares in ``raises`` are re-raised in the caller. Its other exceptions become
     ``HandlerFailed``. A call can also raise ``InvalidArguments``, ``UnknownFunction``, ``RequestTimeout`` or
     ``PeerLost``.
+
+    In an async job, a call outside any step is itself a step, unless the remote has ``idempotent=True``.
     """
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:

@@ -42,6 +42,11 @@ from zmesh.serialization.recording.contents import SCALARS, ArgumentCopies, Cont
 from zmesh.serialization.wire import write_in_utc
 
 RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"
+UNRECORDED_CALL_ADVICE: Final = (
+    "A remote call is a step even without context.step, unless it may be repeated: remote(..., idempotent=True)"
+)
+# The label of a step that calls a remote begins with this.
+REMOTE_LABEL: Final = "remote("
 # A larger collection is not compared with the recorded one, because that would block the event loop for too long.
 MAX_COMPARED_BYTES: Final = 256 * 1024
 
@@ -137,7 +142,8 @@ class Step:
 
     def _init_remote(self, remote: RemoteFunction) -> None:
         self.name = remote.name
-        self.label = f"remote({remote.name})" if remote._key is None else f"remote({remote.name}, key={remote._key!a})"
+        key = "" if remote._key is None else f", key={remote._key!a}"
+        self.label = f"{REMOTE_LABEL}{remote.name}{key})"
         self.is_sync = False
         signature = remote._signature
         if signature is None:

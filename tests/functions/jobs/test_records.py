@@ -125,8 +125,8 @@ def test_an_ended_job_is_listed_with_its_size_its_kind_and_its_parent(state):
 
 
 def test_the_key_of_a_worker_has_its_format_and_its_stall():
-    assert encode_registration("why") == b"\x06why"
-    assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x06why")] == ["", "", "why"]
+    assert encode_registration("why") == b"\x0fwhy"
+    assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x0fwhy")] == ["", "", "why"]
 
 
 def test_sizes_are_rounded_up_to_a_power_of_two():

@@ -39,6 +39,7 @@ from zmesh.base.interpreter.stacks import (
     task_stack,
 )
 from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import causes_of, release_locals
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
@@ -168,6 +169,19 @@ class Execution(JobInvocation):
     @property
     def is_running_here(self) -> bool:
         return not self.is_stopped and self._lifecycle.loop is asyncio.get_running_loop()
+
+    @property
+    def records_calls(self) -> bool:
+        """Whether the current task runs the code of an async job, outside any step.
+
+        That includes an attempt that is being stopped, whose ``finally`` blocks must call nothing. It excludes a task
+        that the function has left behind.
+        """
+        lifecycle = self._lifecycle
+        is_outside_steps = SCOPE.get() is self._root_scope and lifecycle.loop is asyncio.get_running_loop()
+        # ``SERVED`` is set only in the threads that run synchronous functions, and in the tasks that they start.
+        is_async = SERVED.get() is None
+        return is_outside_steps and is_async and lifecycle.is_function_running and self.record.has_calls_as_steps
 
     @property
     def is_suspended(self) -> bool:

@@ -68,6 +68,7 @@ from zmesh.functions.jobs.replay.timing.selection import (
 )
 from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupGroup
+from zmesh.functions.steps import REMOTE_LABEL, UNRECORDED_CALL_ADVICE
 
 # A replayed job gets this much extra time to reach its next operation, compared with the original run.
 PATIENCE_S: Final = 3.0
@@ -938,6 +939,13 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
     """Explain to the user why the job is blocked: the code starts ``new``, but has not asked for ``unreplayed``."""
     same_title = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(same_title or unreplayed, key=lambda entry: (entry.began, entry.ended))
+    message = _describe_divergence(new, recorded)
+    labels = recorded.label, "" if new is None else new.label
+    is_about_call = any(label.startswith(REMOTE_LABEL) for label in labels)
+    return f"{message}. {UNRECORDED_CALL_ADVICE}" if is_about_call else message
+
+
+def _describe_divergence(new: JobOperation | None, recorded: Entry) -> str:
     expected = describe(recorded.step.kind, recorded.label)
     if new is None:
         return _divergence_message("nothing", expected)

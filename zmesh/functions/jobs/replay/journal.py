@@ -27,6 +27,7 @@ from zmesh.functions.jobs.replay.running.claim import Claim
 from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
+from zmesh.functions.steps import UNRECORDED_CALL_ADVICE
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
@@ -166,7 +167,7 @@ class JobJournal:
         if (is_new_step and self.steps >= MAX_STEPS) or self.data_bytes + size > MAX_DATA_BYTES:
             raise MessageTooLarge(
                 f"a job can record at most {MAX_STEPS:,} steps and {MAX_DATA_BYTES:,} bytes in total: spawn another "
-                "job for the remaining work"
+                f"job for the remaining work. {UNRECORDED_CALL_ADVICE}"
             )
 
     def prepare_write(self, entry: Entry) -> Put:

@@ -43,7 +43,7 @@ from zmesh.functions.jobs.replay.names import Call
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.replay.timing.deadlines import Deadline
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.steps import Step
+from zmesh.functions.steps import REMOTE_LABEL, UNRECORDED_CALL_ADVICE, Step
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, is_json
 from zmesh.serialization.recording.contents import ContentsCheckpoint
@@ -110,6 +110,8 @@ class StepOperation(Work):
             # Decode the result even in the first attempt, so that it equals the value that a replay gets.
             value = step.read(data)
         except (TypeError, MessageTooLarge) as error:
+            if isinstance(error, MessageTooLarge) and step.label.startswith(REMOTE_LABEL):
+                error.args = (f"{error}. {UNRECORDED_CALL_ADVICE}",)
             raise Unstorable from error
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
             # An earlier attempt asked a question that this attempt is not asking. Remove the stale question from the

@@ -189,6 +189,7 @@ class ClaimRequest:
             obstacle="",
             is_blocked=False,
             worker_format=JOB_FORMAT,
+            has_unrecorded_calls=not record.has_calls_as_steps,
             declined_by=tuple(name for name in declined_by if name in self._workers),
         )
 

@@ -83,6 +83,11 @@ class Lifecycle:
         """Register the current task as the one that runs the job's function."""
         self._main_task = asyncio.current_task()
 
+    @property
+    def is_function_running(self) -> bool:
+        """Whether the job's function has not exited yet, even if the attempt is over."""
+        return self._main_task is not None
+
     def request_cancel(self) -> None:
         self._move_to(AttemptState.CANCEL_PENDING)
         self.cancel_requested.set()
