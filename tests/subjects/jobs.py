@@ -1,6 +1,7 @@
 """Jobs in the simulator: every node spawns, answers, cancels and runs them, under every fault.
 
-A step draws a new number whenever it runs. So a result shows which executions have counted.
+A step draws a new number whenever it runs. So a result shows which executions have counted. Families of
+jobs never finish, so each must end as cancelled, although only its root is ever told to.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ from zmesh.testing.scenario import Draw, Fault, Settings, names_of
 from zmesh.testing.simulation import Place
 from zmesh.testing.world import Host, World
 
-STEPS: Final = 5  # the last is the answer to a question
+STEPS: Final = 6
+# These two steps are a remote call without ``context.step``, and the answer to a question.
+CALL: Final = 4
+QUESTION: Final = 5
+FAMILIES: Final = 4  # Each process spawns this many.
 PAUSE_S: Final = 0.3
 
 
@@ -36,6 +41,8 @@ class Book:
         self.last_claims: dict[tuple[str, int], int] = {}  # the latest under which a step has run
         self.ends: dict[str, tuple[object, ...]] = {}
         self.checked: dict[str, int] = {}  # how many jobs each node has read in the calm
+        # The unfinished members of families that each node has last listed in the calm.
+        self.unfinished: dict[str, list[str]] = {}
         self.is_calm = self.all_vote = False
 
     def runs(self, host: Host, step: tuple[str, int], claim: int) -> None:
@@ -70,10 +77,12 @@ class JobsProcess(Leaver):
         self.place = place
         network = place.network
         await network.join_network()
-        await network.serve(self.order)
+        for function in self.order, self.number, self.family:
+            await network.serve(function)
         self._orders = network.remote(self.order)
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each) for each in (self._spawn(), self._attend(network), self._check())]
+            work = self._spawn(), self._attend(network), self._check(), self._cancel_families(network)
+            tasks = [group.create_task(each) for each in work]
             await self.leaving.wait()
             for task in tasks:
                 task.cancel()
@@ -95,14 +104,49 @@ class JobsProcess(Leaver):
             return next(self._book.numbers)
 
         async def noted(number: int) -> int:
-            result = await (context.step(draw, number) if number < STEPS - 1 else context.input("Which?", int))
+            if number == CALL:
+                result = await context.network.remote(self.number)()
+            elif number == QUESTION:
+                result = await context.input("Which?", int)
+            else:
+                result = await context.step(draw, number)
             self._book.returns(self.host, (job_id, number), scope.execution.claim.revision, result)
             return result
 
         first = await noted(0)
         others = await asyncio.gather(noted(1), noted(2))
         await context.sleep(PAUSE_S)
-        return [first, *others, await noted(3), await noted(4)]
+        return [first, *others, await noted(3), await noted(CALL), await noted(QUESTION)]
+
+    @zmesh.function
+    async def number(self) -> int:
+        return next(self._book.numbers)
+
+    @zmesh.function(durable=True, retries=1000)
+    async def family(self, context: zmesh.Context, generations: int) -> None:
+        """Spawn two children, one after the other, so that a cancellation can come in between."""
+        for _ in range(2 if generations else 0):
+            await context.network.remote(self.family).spawn(generations - 1)
+            await context.sleep(PAUSE_S)
+        await context.input("Never answered")
+
+    async def _cancel_families(self, network: zmesh.AgentNetwork) -> None:
+        """Spawn families, and cancel their roots. A root that has ended is not cancelled again."""
+        for spawned in count():
+            await asyncio.sleep(self._chance.uniform(1.0, 4.0))
+            with suppress(zmesh.MinorityPartition):
+                is_calm = self._book.is_calm
+                if spawned < FAMILIES and not is_calm:
+                    await network.remote(self.family).spawn(2)
+                    await asyncio.sleep(self._chance.uniform(0.0, 1.0))
+                unfinished = [
+                    status for status in await network.jobs.list("family", limit=1000) if not status.has_ended
+                ]
+                if is_calm:
+                    self._book.unfinished[self.host.name] = [status.id for status in unfinished]
+                for status in unfinished:
+                    if not status.parent:
+                        await network.jobs.get("family", status.id).cancel()
 
     async def _spawn(self) -> None:
         while not self._book.is_calm:
@@ -118,7 +162,7 @@ class JobsProcess(Leaver):
             with suppress(zmesh.MinorityPartition, zmesh.WrongJobState, zmesh.InvalidArguments):
                 if not self._book.all_vote:
                     self._book.all_vote = len((await network.state.strong_status()).voters) == 3
-                for status in await network.jobs.list():
+                for status in await network.jobs.list("order"):
                     job, luck = self._orders.job(status.id), self._chance.random()
                     if status.state is JobState.CANCELLED:
                         await job.retry()
@@ -171,4 +215,9 @@ class JobsSubject(WorkSubject):
         book.is_calm = bool(book.accepted)
         accepted = [*book.accepted, "the first job"]
         waiting = {name: book.checked.get(name, 0) for name in self.world.hosts}
-        return [f"{name} waits for {accepted[at]}" for name, at in waiting.items() if at < max(1, len(book.accepted))]
+        complaints = [
+            f"{name} waits for {accepted[at]}" for name, at in waiting.items() if at < max(1, len(book.accepted))
+        ]
+        for name in self.world.hosts:
+            complaints += [f"{name} waits for the end of {job}" for job in book.unfinished.get(name, ["all families"])]
+        return complaints

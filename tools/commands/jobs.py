@@ -580,12 +580,18 @@ def _check_selection(job_id: str | None, every: bool, dry_run: bool, filters: Cl
 
 
 async def _change_all(
-    context: CommandContext, action: BulkAction, function: str | None, dry_run: bool, filters: ClientFilters
+    context: CommandContext,
+    action: BulkAction,
+    function: str | None,
+    dry_run: bool,
+    filters: ClientFilters,
+    *,
+    children: bool = True,
 ) -> list[Report]:
     from zmesh.functions.jobs.queries.filters import unknown_function_warning  # 'zmesh --help' does not need it.
 
     jobs = await _jobs(context)
-    counts = await jobs.change_all(action, function, dry_run=dry_run, **filters)
+    counts = await jobs.change_all(action, function, dry_run=dry_run, children=children, **filters)
     outcome = "retried" if action == "retry" else "cancelled"
     verb = f"would {action}" if dry_run else outcome
     lines = [f"{verb} {count:,} {'job' if count == 1 else 'jobs'} of {name}" for name, count in counts.items()]
@@ -604,9 +610,10 @@ async def _change_all(
 
 @network_command(
     "jobs cancel",
-    "cancel a job, or all unfinished jobs that match",
+    "cancel a job, or all unfinished jobs that match, with the jobs that they have spawned",
     *JOB_OR_FILTERS,
-    Argument("--children", "also cancel the jobs that it has spawned, and theirs", options=SWITCH),
+    Argument("--children", "also cancel the jobs that it has spawned, and theirs; this is the default", options=SWITCH),
+    Argument("--no-children", "leave the jobs that it has spawned running", options=SWITCH),
 )
 async def cancel(
     context: CommandContext,
@@ -615,17 +622,18 @@ async def cancel(
     function: str | None,
     dry_run: bool,
     children: bool,
+    no_children: bool,
     **filters: Unpack[ClientFilters],
 ) -> Reports:
     _check_selection(job_id, every, dry_run, filters)
+    if children and no_children:
+        raise UsageError("--children and --no-children contradict each other: give only one")
     if job_id is None:
-        if children:
-            raise UsageError("--children needs a job's ID: with --all, select the children by their own function")
-        for report in await _change_all(context, "cancel", function, dry_run, filters):
+        for report in await _change_all(context, "cancel", function, dry_run, filters, children=not no_children):
             yield report
         return
     job = await _find_job(context, job_id, function)
-    was_open = await job.cancel(children=children)
+    was_open = await job.cancel(children=not no_children)
     state = (await job.status()).state.value
     line = f"cancelled job {job.id!r}" if was_open else f"job {job.id!r} had already finished: it is {state}"
     yield Report(

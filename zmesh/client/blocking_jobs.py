@@ -159,15 +159,19 @@ class BlockingJobs:
         owner: str | None = None,
         since: datetime | None = None,
         until: datetime | None = None,
+        children: bool = True,
         dry_run: bool = False,
     ) -> int:
         """Cancel the unfinished jobs that match all filters, and return their number. ``dry_run`` only counts them.
 
-        ``since`` and ``until`` refer to the time when a job was spawned. Children must match on their own. Raises
-        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
+        ``since`` and ``until`` refer to the time when a job was spawned. Their descendants are cancelled too, unless
+        ``children`` is false, and are not counted. Raises ``UsageError`` without any of ``function``, ``state``,
+        ``since`` and ``until``.
         """
         return run_blocking(
-            self._jobs.cancel_all(function, state=state, owner=owner, since=since, until=until, dry_run=dry_run)
+            self._jobs.cancel_all(
+                function, state=state, owner=owner, since=since, until=until, children=children, dry_run=dry_run
+            )
         )
 
     def counts(self) -> builtins.list[JobCounts]:

@@ -400,11 +400,11 @@ class BlockingJob(Generic[R]):
         """
         run_blocking(self._job.answer_json(data, question_id=question_id, early=early))
 
-    def cancel(self, *, children: bool = False) -> bool:
-        """Cancel the job, wherever it is running. Returns False if the job had already finished.
+    def cancel(self, *, children: bool = True) -> bool:
+        """Cancel the job and its descendants, wherever they are running. Returns False if the job had already finished.
 
-        With ``children``, its unfinished children and their descendants are cancelled too, even if the job itself had
-        already failed or been cancelled.
+        The descendants of a job that had failed or was cancelled are cancelled too, but not those of one that is done.
+        Jobs that the cleanup spawns still run. With ``children=False``, only the job itself is cancelled.
         """
         return run_blocking(self._job.cancel(children=children))
 

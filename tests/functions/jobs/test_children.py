@@ -128,14 +128,14 @@ def test_each_retry_of_a_parent_applies_to_a_child_once(child, parent, expected)
 
 
 @simulated
-async def test_cancelling_a_parent_cancels_its_descendants_only_on_request(mesh):
+async def test_descendants_that_were_spared_are_cancelled_later_and_retried_with_their_parent(mesh):
     node = await serving(mesh, tree)
     root = await node.remote(tree).spawn(2)
     await settled(node, running=3, asking=4)
-    assert await root.cancel()
+    assert await root.cancel(children=False)
     await asyncio.sleep(1.0)
     assert await states(node) == {"cancelled": 1, "running": 2, "asking": 4}
-    assert not await root.cancel(children=True)
+    assert not await root.cancel()
     assert await states(node) == {"cancelled": 7}
 
     await root.retry()

@@ -14,6 +14,7 @@ from tests.gateway.support.office import double, report
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_authorization import Attempt
 from tests.gateway.test_metrics import samples
+from tests.support.jobs import until
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node_prompt import run_line
 
@@ -108,6 +109,32 @@ async def test_a_bulk_request_changes_only_jobs_that_the_token_could_change_sing
 
 
 @at_desk
+async def test_every_way_to_cancel_reaches_the_children_unless_it_is_told_otherwise(desk):
+    @zmesh.function(durable=True)
+    async def parent(context: zmesh.Context) -> None:
+        await desk.network.remote(report).spawn("tides")
+        await context.input("Done?")
+
+    await open_office(desk)
+    await desk.network.serve(parent)
+    boss = client(desk, "boss", "administer", "ask parent")
+    ways = {
+        "POST jobs/parent/ID/cancel": "?children=false",
+        "POST bulk-jobs/cancel?function=parent": "&children=false",
+        "jobs cancel ID": " --no-children",
+        "jobs cancel --all --function parent": " --no-children",
+    }
+    for way, option in ways.items():
+        for suffix in "", option:
+            job = await desk.network.remote(parent).spawn()
+            await until(job, "asking")
+            request = way.replace("ID", job.id) + suffix
+            await (boss(*request.split()) if way.startswith("POST") else typed(desk, request))
+            (child,) = await job.children()
+            assert ((await job.status()).state, child.has_ended) == ("cancelled", not suffix), request
+
+
+@at_desk
 async def test_a_slip_does_not_change_all_jobs(desk):
     await open_office(desk)
     job = await desk.network.remote(report).spawn_as("one", "tides")
@@ -116,7 +143,7 @@ async def test_a_slip_does_not_change_all_jobs(desk):
         assert (await anna("POST", f"bulk-jobs/{request}"))[0] == 400, request
     assert (await anna("POST", "bulk-jobs/cancel?function=report", {"dry_run": True}))[0] == 400
     slips = ("", "''", "--all", "--function report", "one --all", "one --dry-run", "one --state queued")
-    for words in (*slips, "--all --function report --children"):
+    for words in (*slips, "one --children --no-children"):
         assert (await typed(desk, f"jobs cancel {words}")).startswith("! "), words
     assert await typed(desk, "jobs cancel --all --function report --dry-run") == "would cancel 1 job of report"
     assert "did you mean 'report'" in await typed(desk, "jobs cancel --all --function reprot")

@@ -314,7 +314,7 @@ async def test_an_id_means_the_tokens_own_job_before_that_of_a_program(desk):
 
 
 @at_desk
-async def test_a_token_sees_and_cancels_only_the_children_whose_functions_it_may_ask(desk):
+async def test_a_token_sees_only_the_children_whose_functions_it_may_ask_but_cancels_all(desk):
     @zmesh.function(durable=True)
     async def parent(context: zmesh.Context) -> None:
         await desk.network.remote(report).spawn("tides")
@@ -322,12 +322,12 @@ async def test_a_token_sees_and_cancels_only_the_children_whose_functions_it_may
 
     await open_office(desk)
     await desk.network.serve(parent)
-    for name, may, seen, status in (("anna", (), [], 403), ("bert", ("ask report",), ["report"], 200)):
+    for name, may, seen in (("anna", (), []), ("bert", ("ask report",), ["report"])):
         caller = client(desk, name, "ask parent", *may)
         await caller("POST", "jobs/parent?id=one", {})
         assert [child["function"] for child in (await caller("GET", "jobs/parent/one/children"))[1]] == seen
-        assert (await caller("POST", "jobs/parent/one/cancel?children=true"))[0] == status
-    assert [status.state for status in await desk.network.jobs.list("report")] == ["cancelled", "asking"]
+        assert (await caller("POST", "jobs/parent/one/cancel"))[0] == 200
+    assert [status.state for status in await desk.network.jobs.list("report")] == ["cancelled"] * 2
 
 
 @at_desk

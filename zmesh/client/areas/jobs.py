@@ -129,8 +129,10 @@ class AttachedJobs:
         # The reply is a count. ``warn`` allows the node to reply with a warning instead.
         return await self._ask(Op.JOBS_RETRY_ALL, object, **wanted._asdict(), dry_run=dry_run, warn=True)
 
-    async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> Any:
-        return await self._ask(Op.JOBS_CANCEL_ALL, object, **wanted._asdict(), dry_run=dry_run, warn=True)
+    async def cancel_all(self, wanted: JobFilter, *, children: bool, dry_run: bool) -> Any:
+        return await self._ask(
+            Op.JOBS_CANCEL_ALL, object, **wanted._asdict(), children=children, dry_run=dry_run, warn=True
+        )
 
     async def counts(self) -> builtins.list[JobCounts]:
         return await self._ask(Op.JOBS_COUNTS, list[JobCounts])

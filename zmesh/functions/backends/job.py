@@ -14,7 +14,8 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob, UsageError
 from zmesh.functions.backends.answers import answer_early, answer_question
 from zmesh.functions.exceptions import Classes, own_error
-from zmesh.functions.jobs.children import cancel_descendants, list_children
+from zmesh.functions.jobs.cancellation import cancel_job
+from zmesh.functions.jobs.children import list_children
 from zmesh.functions.jobs.dispatch.key_limiter import SLOW_KEY
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.output.reader import OutputReader
@@ -253,10 +254,7 @@ class LocalJob:
 
     async def cancel(self, *, children: bool) -> bool:
         store = await self._store_of(self.function)
-        was_open = await store.cancel(self.id)
-        if children:
-            await cancel_descendants(self._store_of, self.function, self.id)
-        return was_open
+        return await cancel_job(self._store_of, store, self.id, children=children)
 
     async def retry(self) -> None:
         store = await self._store_of(self.function)

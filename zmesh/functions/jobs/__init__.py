@@ -36,7 +36,8 @@ Both sides:
 - ``cron_syntax``: the accepted forms of schedules and time zones, with their errors and warnings.
 - ``results``: the stored result of a job, with the JSON that a call would give.
 - ``output``: the values that a job emits, and their readers.
-- ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
+- ``children``: the jobs that a job has spawned, which are retried with it.
+- ``cancellation``: cancels a job together with its descendants.
 - ``diagnostics``: the attempts of a job with their tracebacks and logs, and the timeline of its steps.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.

@@ -1,4 +1,4 @@
-"""Jobs that other jobs have spawned: how they are found again, retried and cancelled with their parent.
+"""Jobs that other jobs have spawned: how they are found again, listed, and retried with their parent.
 
 The transaction that spawns a child also writes a *link*, which is a key among the parent's data that names the child.
 The child's record names the parent in turn. When the parent is done, it keeps up to ``MAX_LISTED_CHILDREN`` links until
@@ -28,7 +28,7 @@ from zmesh.functions.jobs.store import GuardFailed, JobStore, Parent
 logger = logging.getLogger("zmesh.jobs")
 # If a spawn is rejected because the parent's claim has changed, wait this long for its worker to learn of the change.
 FENCED_PAUSE_S: Final = 0.1
-# This many children are read, cancelled or retried at a time.
+# This many children are read or retried at a time.
 BATCH: Final = 100
 
 StoreOf = Callable[[str], Awaitable[JobStore]]
@@ -47,6 +47,11 @@ async def spawn_child(
 ) -> bool:
     """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
     while True:
+        if job.claim.is_cancelled:
+            # A replay may need an existing child to reach its cleanup. A new child must come from that cleanup.
+            if await store.value(store.keys.status + job_id) is not None:
+                return False
+            await job.wait_for_cleanup()
         parent = _parent_of(job)
         # Register the link, so that it is cleaned up with the rest of the parent's data.
         job.add_data_key(parent.link(store.function, job_id).key)
@@ -88,7 +93,7 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
 
 
 def _parent_of(job: Execution) -> Parent:
-    return Parent(job.function, job.job_id, job.record, job.claim.revision)
+    return Parent(job.function, job.job_id, job.record, job.claim.revision, job.claim.is_cancelled)
 
 
 def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
@@ -109,38 +114,16 @@ async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[J
     """Return the statuses of a job's children that still exist, the oldest first."""
     parent_store = await store_of(function)
     record, _ = await parent_store.read(job_id)
-    link_revisions = await parent_store.child_links(record)
+    links = await parent_store.child_links(record)
 
     async def status_of(link: Link) -> JobStatus | None:
         child_function, child_id = link
         store = await store_of(child_function)
         with suppress(UnknownJob):  # The child may have expired.
             child, entry = await store.read(child_id)
-            is_id_reused = entry.create_revision > link_revisions[link]
+            is_id_reused = entry.create_revision > links[link].mod_revision
             return None if is_id_reused else store.status_of(child, entry)
         return None
 
-    statuses = await for_each(status_of, list(link_revisions), BATCH)
+    statuses = await for_each(status_of, list(links), BATCH)
     return [status for status in statuses if status is not None]
-
-
-async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> None:
-    """Cancel the children of a job that has ended, and theirs. Each is cancelled before its children are read."""
-
-    async def cancel(link: Link) -> list[Link]:
-        child_function, child_id = link
-        store = await store_of(child_function)
-        with suppress(UnknownJob):
-            await store.cancel(child_id, with_parent=True)
-            return await store.children(child_id)
-        return []
-
-    store = await store_of(function)
-    level = await store.children(job_id)
-    # The links may form a cycle, because job ids can be reused.
-    seen = {(function, job_id), *level}
-    while level:
-        children_by_job = await for_each(cancel, level, BATCH)
-        links = [link for children in children_by_job for link in children]
-        level = [link for link in dict.fromkeys(links) if link not in seen]
-        seen.update(level)

@@ -66,6 +66,7 @@ from zmesh.functions.jobs.replay.operations import (
 )
 from zmesh.functions.jobs.replay.running.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
+from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS
 from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import StoredResult, encode_result
 from zmesh.functions.jobs.settings import KeyLimit
@@ -97,6 +98,13 @@ def current_scope() -> JobScope | None:
     if not isinstance(job, Execution) or scope is None:
         return None
     return JobScope(job, scope) if job.is_running_here else None
+
+
+def raise_if_job_is_stopping() -> None:
+    """Raise ``CancelledError`` in the ``finally`` blocks of an attempt that was stopped, as a step would."""
+    job = RUNNING_JOB.get()
+    if isinstance(job, Execution) and job.is_stopped and job.is_function_running_here:
+        raise asyncio.CancelledError
 
 
 class Execution(JobInvocation):
@@ -171,17 +179,20 @@ class Execution(JobInvocation):
         return not self.is_stopped and self._lifecycle.loop is asyncio.get_running_loop()
 
     @property
-    def records_calls(self) -> bool:
-        """Whether the current task runs the code of an async job, outside any step.
+    def is_function_running_here(self) -> bool:
+        """Whether the function runs on the current event loop, even if it is only unwinding after a stop.
 
-        That includes an attempt that is being stopped, whose ``finally`` blocks must call nothing. It excludes a task
-        that the function has left behind.
+        This is false for a task that the function has left behind.
         """
-        lifecycle = self._lifecycle
-        is_outside_steps = SCOPE.get() is self._root_scope and lifecycle.loop is asyncio.get_running_loop()
+        return self._lifecycle.is_function_running and self._lifecycle.loop is asyncio.get_running_loop()
+
+    @property
+    def records_calls(self) -> bool:
+        """Whether the current task runs the code of an async job, outside any step."""
+        is_outside_steps = SCOPE.get() is self._root_scope
         # ``SERVED`` is set only in the threads that run synchronous functions, and in the tasks that they start.
         is_async = SERVED.get() is None
-        return is_outside_steps and is_async and lifecycle.is_function_running and self.record.has_calls_as_steps
+        return is_outside_steps and is_async and self.is_function_running_here and self.record.has_calls_as_steps
 
     @property
     def is_suspended(self) -> bool:
@@ -481,6 +492,13 @@ class Execution(JobInvocation):
         finally:
             self.slot.remove_runnable()
         return began
+
+    async def wait_for_cleanup(self) -> None:
+        """In a cancelled job, return only if the calling task survives the ``CancelledError``, as cleanup code does."""
+        await self._lifecycle.cancel_delivered.wait()
+        # The error needs a few iterations of the event loop to reach the tasks of a ``TaskGroup``.
+        for _ in range(SETTLE_TICKS):
+            await asyncio.sleep(0)
 
     async def _settle_cancelled_job(self, outcome: StoredResult | BaseException) -> None:
         if self._lifecycle.state is AttemptState.BLOCKED:

@@ -71,7 +71,7 @@ class JobChanges(Protocol):
         self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
     ) -> tuple[str, bool]: ...
     async def retry_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str: ...
-    async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str: ...
+    async def cancel_all(self, wanted: JobFilter, *, children: bool, dry_run: bool) -> int | str: ...
 
 
 class JobCatalog(Protocol):
@@ -222,11 +222,11 @@ class Job(Generic[R]):
         # An answer may be MessagePack or JSON, and a single digit is valid as both. The newline leaves only JSON.
         await self._backend.answer(b"\n" + _compact_answer(data), question_id, early=early)
 
-    async def cancel(self, *, children: bool = False) -> bool:
-        """Cancel the job, wherever it is running. Returns False if the job had already finished.
+    async def cancel(self, *, children: bool = True) -> bool:
+        """Cancel the job and its descendants, wherever they are running. Returns False if the job had already finished.
 
-        With ``children``, its unfinished children and their descendants are cancelled too, even if the job itself had
-        already failed or been cancelled.
+        The descendants of a job that had failed or was cancelled are cancelled too, but not those of one that is done.
+        Jobs that the cleanup spawns still run. With ``children=False``, only the job itself is cancelled.
         """
         return await self._backend.cancel(children=children)
 
@@ -380,15 +380,17 @@ class Jobs:
         owner: str | None = None,
         since: datetime | None = None,
         until: datetime | None = None,
+        children: bool = True,
         dry_run: bool = False,
     ) -> int:
         """Cancel the unfinished jobs that match all filters, and return their number. ``dry_run`` only counts them.
 
-        ``since`` and ``until`` refer to the time when a job was spawned. Children must match on their own. Raises
-        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
+        ``since`` and ``until`` refer to the time when a job was spawned. Their descendants are cancelled too, unless
+        ``children`` is false, and are not counted. Raises ``UsageError`` without any of ``function``, ``state``,
+        ``since`` and ``until``.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
-        return _count_or_warn(await self._changes.cancel_all(wanted, dry_run=bool(dry_run)))
+        return _count_or_warn(await self._changes.cancel_all(wanted, children=bool(children), dry_run=bool(dry_run)))
 
     async def counts(self) -> builtins.list[JobCounts]:
         """Count the jobs of each function by state. This uses the same cache as ``list``."""

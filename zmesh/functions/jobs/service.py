@@ -24,7 +24,7 @@ from zmesh.functions.backends.job import LocalJob
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions
 from zmesh.functions.jobs.children import spawn_child
-from zmesh.functions.jobs.execution import current_scope
+from zmesh.functions.jobs.execution import current_scope, raise_if_job_is_stopping
 from zmesh.functions.jobs.handle import Jobs
 from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.queries.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
@@ -117,6 +117,8 @@ class JobService:
         self, function: str, arguments: bytes, job_id: str | None, options: JobOptions, owner: str, tags: dict[str, str]
     ) -> tuple[str, bool]:
         """Store a job whose arguments have been checked. Returns its id, and whether it is new."""
+        # A job that only moves to another worker must not spawn what its cleanup would.
+        raise_if_job_is_stopping()
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
         # If the caller is a job of this node, the new job becomes its child. A job of another node in this process does
@@ -201,9 +203,12 @@ class JobService:
         counts = [await retry_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)]
         return await self._total_or_warning(counts, wanted.function)
 
-    async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str:
+    async def cancel_all(self, wanted: JobFilter, *, children: bool, dry_run: bool) -> int | str:
         check_bulk_filter(wanted, "cancel", UNFINISHED)
-        counts = [await cancel_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)]
+        counts = [
+            await cancel_matching(self.synced_store, store, wanted, children=children, dry_run=dry_run)
+            for store in await self._stores_for(wanted)
+        ]
         return await self._total_or_warning(counts, wanted.function)
 
     async def _total_or_warning(self, counts: builtins.list[int], function: str | None) -> int | str:

@@ -56,6 +56,7 @@ from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.queries.known_workers import KnownWorkers
 from zmesh.functions.jobs.queries.status_watch import StatusWatch
 from zmesh.functions.jobs.records import (
+    CLEANUP_LINK,
     ENDED_JOB_BYTES,
     JOB_CHILD,
     MAX_SIZE_CLASS,
@@ -142,6 +143,7 @@ class Parent(NamedTuple):
     record: JobRecord
     # This is the store revision at which the parent's worker claimed the parent job.
     revision: int
+    is_cancelled: bool
 
     @property
     def fence(self) -> Compare:
@@ -149,15 +151,27 @@ class Parent(NamedTuple):
 
     def link(self, function: str, job_id: str) -> Put:
         """Return the store write that records another job as a child of this job."""
-        return Put(f"{JobKeys(self.function).data(self.record)}{JOB_CHILD}{function}/{job_id}", b"")
+        key = f"{JobKeys(self.function).data(self.record)}{JOB_CHILD}{function}/{job_id}"
+        return Put(key, CLEANUP_LINK if self.is_cancelled else b"")
 
     def adopted(self, child: JobRecord) -> JobRecord:
         name = f"{self.function}/{self.job_id}"
         return replace(child, parent=name, parent_uid=self.record.uid, parent_generation=self.record.generation)
 
 
+class CancelOutcome(NamedTuple):
+    """What ``JobStore.cancel`` has done."""
+
+    # The job has passed the caller's filter.
+    has_matched: bool = True
+    # The job was unfinished, and is now cancelled.
+    was_open: bool = False
+    # A request to cancel the job's children is now stored.
+    has_request: bool = False
+
+
 class GuardFailed(Exception):
-    """A job was not queued, because its parent job or its cron schedule was changed concurrently."""
+    """A job was not queued or cancelled, because its parent job or its cron schedule was changed concurrently."""
 
 
 class JobStore(ABC):
@@ -628,16 +642,8 @@ class JobStore(ABC):
                 return attempt.traceback
         return ""
 
-    async def children(self, job_id: str) -> list[tuple[str, str]]:
-        """Return (function, id) for each child job, the oldest first. The list is empty once the parent is done."""
-        record, _ = await self.read(job_id)
-        return [] if record.state is JobState.DONE else list(await self.child_links(record))
-
-    async def child_links(self, record: JobRecord) -> dict[tuple[str, str], int]:
-        """Return a job's children, oldest first, as ``{(function, job id): revision}``.
-
-        Each value is the store revision at which the child was attached to the job.
-        """
+    async def child_links(self, record: JobRecord) -> dict[tuple[str, str], KeyValue]:
+        """Return a job's children, oldest first, as ``{(function, job id): link}``."""
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
         return children_in(links, prefix)
@@ -699,22 +705,34 @@ class JobStore(ABC):
     # -- changing ------------------------------------------------------------------------------------------------------
 
     async def cancel(
-        self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
-    ) -> bool:
-        """Cancel a job. Returns False if the job has already ended, or if ``only_if(record)`` is false.
+        self,
+        job_id: str,
+        *,
+        children: bool = False,
+        parent: Compare | None = None,
+        only_if: Callable[[JobRecord], bool] | None = None,
+    ) -> CancelOutcome:
+        """Cancel a job, unless it has already ended, or ``only_if(record)`` is false.
 
-        Set ``with_parent`` if the job is being cancelled because its parent job has ended.
+        With ``children``, this also stores a request to cancel its children (see ``cancellation.py``), even if the job
+        had failed or was cancelled before. If the job is cancelled with its parent, ``parent`` is the condition that
+        the parent is unchanged. Raises ``GuardFailed`` if it has changed.
 
         If a worker is running the job, its next conditional write fails, because the job's key in the queue has
         changed. The job may still run steps to clean up.
         """
         open_key = self.keys.open + job_id
+        guards = () if parent is None else (parent,)
         while True:
             done = await self.strong.read((Get(self.keys.status + job_id), Get(open_key)), self.timeout_s)
-            record, _ = self.decode(job_id, item_at(done, 0))
+            record, status = self.decode(job_id, item_at(done, 0))
             entry = item_at(done, 1)
-            if record.has_ended or (only_if is not None and not only_if(record)):
-                return False
+            if only_if is not None and not only_if(record):
+                return CancelOutcome(has_matched=False)
+            needs_request = children and record.may_have_open_children
+            if record.has_ended:
+                has_request = needs_request and await self.request_cancellation(job_id, record, status)
+                return CancelOutcome(has_request=has_request)
             # An unfinished job always has a key in the queue, unless the stored data is inconsistent.
             if entry is None:
                 raise WrongJobState(
@@ -726,17 +744,31 @@ class JobStore(ABC):
                 without_worker_fields(record),
                 state=JobState.CANCELLED,
                 changed_ms=self.runtime.wall_ms(),
-                is_cancelled_with_parent=with_parent,
+                is_cancelled_with_parent=parent is not None,
                 cancelled_ms=self.runtime.wall_ms() if record.worker else record.cancelled_ms,
             )
             # Callers see the job as cancelled at once. A second record stays in the queue while it may clean up.
             cleanup = replace(ended, worker=record.worker) if _may_clean_up(record) else None
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
-            done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
+            if needs_request:
+                writes += (self._put_request(job_id, record),)
+            conditions = unchanged(open_key, entry.mod_revision), *guards
+            txn = Txn(conditions, writes, tuple(Get(guard.key) for guard in guards))
+            done = await self.strong.transact(txn, self.timeout_s)
             if done.succeeded:
                 self.record_revision(done.revision)
                 self.retention.record_end(done, record.data_bytes)
-                return True
+                return CancelOutcome(was_open=True, has_request=needs_request)
+            if parent is not None and _revision_at(done, 0) != parent.operand:
+                raise GuardFailed
+
+    async def request_cancellation(self, job_id: str, record: JobRecord, status: KeyValue) -> bool:
+        """Store a request to cancel the children of a job that has ended. Returns False if ``status`` is outdated."""
+        txn = Txn((unchanged(status.key, status.mod_revision),), (self._put_request(job_id, record),))
+        return (await self.strong.transact(txn, self.timeout_s)).succeeded
+
+    def _put_request(self, job_id: str, record: JobRecord) -> Put:
+        return Put(self.keys.cancel_request + job_id, record.uid.encode())
 
     async def retry(self, job_id: str) -> None:
         """Queue a failed, cancelled or blocked job again. Raises ``WrongJobState`` for other jobs."""
@@ -773,7 +805,11 @@ class JobStore(ABC):
             wakes_ms=0 if record.starts else record.start_ms,
             notices=b"",
         )
-        writes: list[Operation] = [Delete(self.keys.end_key(record)), *self.notice_writes(queued)]
+        writes: list[Operation] = [
+            Delete(self.keys.end_key(record)),
+            Delete(self.keys.cancel_request + job_id),
+            *self.notice_writes(queued),
+        ]
         return await self._enqueue(job_id, queued, status.mod_revision, writes, parent)
 
     async def unblock(self, job_id: str) -> None:

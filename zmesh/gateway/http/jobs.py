@@ -115,7 +115,11 @@ class AnswerParams(QueryParams, frozen=True):
 
 
 class CancelParams(QueryParams, frozen=True):
-    children: Annotated[bool, Meta(description="also cancel the jobs that this job has spawned")] = False
+    children: Annotated[bool, Meta(description="also cancel the jobs that this job has spawned")] = True
+
+
+class BulkCancelParams(BulkParams, frozen=True):
+    children: Annotated[bool, Meta(description="also cancel the jobs that these jobs have spawned")] = True
 
 
 class Spawned(Struct, frozen=True):
@@ -174,13 +178,13 @@ async def retry_jobs(request: Request, params: BulkParams) -> Response:
     return await _change_all(request, "retry", params)
 
 
-@operation("POST", "/v1/bulk-jobs/cancel", BulkParams, BulkResult)
-async def cancel_jobs(request: Request, params: BulkParams) -> Response:
+@operation("POST", "/v1/bulk-jobs/cancel", BulkCancelParams, BulkResult)
+async def cancel_jobs(request: Request, params: BulkCancelParams) -> Response:
     """Cancel all unfinished jobs that match. At least one filter is required."""
-    return await _change_all(request, "cancel", params)
+    return await _change_all(request, "cancel", params, children=params.children)
 
 
-async def _change_all(request: Request, action: BulkAction, params: BulkParams) -> Response:
+async def _change_all(request: Request, action: BulkAction, params: BulkParams, *, children: bool = True) -> Response:
     if params.function is not None:
         # Check the right to call ("ask") the function before reading the body.
         caller_of(request).check("ask", params.function)
@@ -188,7 +192,9 @@ async def _change_all(request: Request, action: BulkAction, params: BulkParams) 
     if (await read_body(request)).strip() not in (b"", b"{}"):
         raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
     jobs = _jobs(request)
-    counts = await jobs.change_all(action, params.function, dry_run=params.dry_run, **params.filters())
+    counts = await jobs.change_all(
+        action, params.function, dry_run=params.dry_run, children=children, **params.filters()
+    )
     warning = ""
     if params.function is not None and not counts:
         names = (each.function for each in await gateway_of(request).network.jobs.counts())
@@ -335,7 +341,7 @@ async def answer_job(request: Request, params: AnswerParams) -> Response:
 
 @operation("POST", "/v1/jobs/{function}/{id}/cancel", CancelParams, JobStatus)
 async def cancel_job(request: Request, params: CancelParams) -> Response:
-    """Cancel a job. One that has ended stays as it is, which its state shows."""
+    """Cancel a job and its descendants. One that has ended stays as it is, which its state shows."""
     handle = await _job(request)
     await handle.cancel(children=params.children)
     return json_response(await handle.status())

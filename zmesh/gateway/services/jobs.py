@@ -230,7 +230,13 @@ class ClientJobs:
         return await self.rights.network.jobs.schedules()
 
     async def change_all(
-        self, action: BulkAction, function: str | None, *, dry_run: bool, **filters: Unpack[ClientFilters]
+        self,
+        action: BulkAction,
+        function: str | None,
+        *,
+        dry_run: bool,
+        children: bool = True,
+        **filters: Unpack[ClientFilters],
     ) -> dict[str, int]:
         """Retry or cancel all matching jobs that the caller may change. Returns the number of jobs per function."""
         jobs = self.rights.network.jobs
@@ -238,7 +244,9 @@ class ClientJobs:
         owner = None if self._is_operator() else exact_owner(self.owner)
         if owner is None:
             self.rights.check(*ADMINISTER_MESH)
-        change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
+        change = partial(jobs.retry_all, owner=owner, **filters)
+        if action == "cancel":
+            change = partial(jobs.cancel_all, owner=owner, children=children, **filters)
         if function is None:
             # Some filters require a function name, and the client gave none. This dry run raises an error for such
             # filters. The loop below would accept them, because it passes each function's name.
@@ -388,29 +396,12 @@ class ClientJob:
     async def answer_json(self, data: bytes, question_id: str | None = None, *, early: bool = False) -> None:
         await self._require_full_access().answer_json(data, question_id=question_id, early=early)
 
-    async def cancel(self, *, children: bool = False) -> bool:
+    async def cancel(self, *, children: bool = True) -> bool:
         """Cancel the job. Returns False if the job had already ended.
 
-        With ``children``, also cancel its child jobs. The caller must be allowed to call their functions.
+        Its descendants are part of its work, so the caller needs no right to their functions.
         """
-        # The children of a successful job are never cancelled, so they need no check.
-        if children and self.status_at_lookup.state != "done":
-            await self._check_descendants()
         return await self._require_full_access().cancel(children=children)
-
-    async def _check_descendants(self) -> None:
-        """Raise ``Refused`` unless the client may call the function of each unfinished job below this one."""
-        rights = self._jobs.rights
-        parents = [self._require_full_access()]
-        seen = {(self.function, self.id)}
-        while parents:
-            with contextlib.suppress(UnknownJob):  # The job may have just been deleted.
-                for child in await parents.pop().children():
-                    if not child.has_ended:
-                        rights.check(ASK, child.function)
-                    if child.state != "done" and (child.function, child.id) not in seen:
-                        seen.add((child.function, child.id))
-                        parents.append(rights.network.jobs.get(child.function, child.id))
 
     async def retry(self) -> None:
         await self._require_full_access().retry()

@@ -153,5 +153,9 @@ class JobIdArguments(ServiceArguments):
     function: str | None = None
 
 
+class JobCancelArguments(JobIdArguments):
+    children: bool = True
+
+
 class JobResultArguments(JobIdArguments):
     timeout_s: float | None = None

@@ -56,6 +56,7 @@ from zmesh.gateway.zeromq.arguments import (
     CallOptionsFrame,
     ClearRetainedArguments,
     GetArguments,
+    JobCancelArguments,
     JobIdArguments,
     JobResultArguments,
     KeyArguments,
@@ -444,8 +445,8 @@ class MajordomoOperations:
         job = await self._jobs.job(given.id, given.function)
         return content_fields(await job.result_json(given.timeout_s), Encoding.JSON, encoding)
 
-    async def _cancel(self, given: JobIdArguments, _: Encoding) -> object:
-        return await (await self._jobs.job(given.id, given.function)).cancel()
+    async def _cancel(self, given: JobCancelArguments, _: Encoding) -> object:
+        return await (await self._jobs.job(given.id, given.function)).cancel(children=given.children)
 
     # -- shared state --------------------------------------------------------------------------------------------------
 
@@ -538,7 +539,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.spawn": (SpawnArguments, MajordomoOperations._spawn),
     "zmesh.status": (JobIdArguments, MajordomoOperations._status),
     "zmesh.result": (JobResultArguments, MajordomoOperations._result),
-    "zmesh.cancel": (JobIdArguments, MajordomoOperations._cancel),
+    "zmesh.cancel": (JobCancelArguments, MajordomoOperations._cancel),
     "zmesh.get": (GetArguments, MajordomoOperations._get),
     "zmesh.put": (PutArguments, MajordomoOperations._put),
     "zmesh.add": (AddArguments, MajordomoOperations._add),

@@ -120,9 +120,12 @@ class JobOperations:
             case Op.JOBS_LIST:
                 return await jobs.api.list(**_select(arguments, *_FILTERS, "id_prefix", "limit", "before"))
             case Op.JOBS_RETRY_ALL | Op.JOBS_CANCEL_ALL:
-                change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
                 wanted = JobFilter(**_select(arguments, *_FILTERS)).checked()
-                outcome = await change(wanted, dry_run=bool(arguments.get("dry_run")))
+                dry_run = bool(arguments.get("dry_run"))
+                if request.op is Op.JOBS_RETRY_ALL:
+                    outcome = await jobs.retry_all(wanted, dry_run=dry_run)
+                else:
+                    outcome = await jobs.cancel_all(wanted, children=bool(arguments.get("children")), dry_run=dry_run)
                 # The outcome is the number of affected jobs, or the text of a warning that the function is unknown. A
                 # client that has not asked for warnings gets 0 instead of the text.
                 return outcome if isinstance(outcome, int) or arguments.get("warn") else 0

@@ -71,8 +71,9 @@ JOB_NOTICES = "notices "
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
 # A node that is allowed to call a function may write keys with these prefixes, under "~job/FUNCTION/".
-# They hold the unfinished jobs, the id of the job that was last given an answer, the ended jobs, and the queue's size.
-CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
+# They hold the unfinished jobs, the id of the job that was last given an answer, the requests to cancel children, the
+# ended jobs, and the queue's size.
+CALLERS_KEYS: Final = ("live/job/", "live/bell", "live/cancel/", "ended/", "count/")
 # Callers may set a job's status only to queued or cancelled. These are the first bytes of those two statuses.
 CALLERS_STATES: Final = (b"q", b"c")
 
@@ -327,7 +328,7 @@ def _needs_of_job_key(act: Act, key: str, put: Put | None = None) -> Iterator[Ne
         is_open_to_callers = put is not None and not put.lease and put.value == b""
     elif put is None or put.lease:
         # A put with a lease counts as a deletion, because the key is deleted when the lease ends.
-        is_open_to_callers = remainder.startswith(("live/job/", "ended/"))
+        is_open_to_callers = remainder.startswith(("live/job/", "live/cancel/", "ended/"))
     elif remainder.startswith("status/"):
         is_open_to_callers = put.value.startswith(CALLERS_STATES)
     else:

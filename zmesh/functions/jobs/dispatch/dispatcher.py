@@ -31,6 +31,8 @@ from typing import Final, NamedTuple, NoReturn
 
 from zmesh.base.process.tasks import race
 from zmesh.coordinator.retry import retry_until_available
+from zmesh.functions.jobs.cancellation import CancelRequests
+from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.dispatch.job_queue import JobQueue
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.records import deleted_entry
@@ -84,7 +86,9 @@ class JobDispatcher:
     claim.
     """
 
-    def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
+    def __init__(
+        self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog, store_of: StoreOf
+    ) -> None:
         self._local_worker = name
         self._store = context.store
         self._keys = context.store.keys
@@ -93,6 +97,7 @@ class JobDispatcher:
         self._loop = asyncio.get_running_loop()
         self._queue = JobQueue(context)
         self._ready = self._queue.ready
+        self._cancel_requests = CancelRequests(store_of, context.store)
         self._loaded = asyncio.Event()
         # The queue reflects the store up to this revision, which is 0 until the first load has finished.
         self._revision = 0
@@ -119,7 +124,13 @@ class JobDispatcher:
         """Dispatch jobs until cancelled. Errors from the Raft store propagate."""
         watch = watch_forever(self._store.strong, self._keys.live, self._load, self._on_store_changes)
         try:
-            await race(watch, self._queue.run(self._loaded), self._dispatch_loop(), self._expiry_loop())
+            await race(
+                watch,
+                self._queue.run(self._loaded),
+                self._dispatch_loop(),
+                self._expiry_loop(),
+                self._cancel_requests.run(),
+            )
         finally:
             self._loaded.clear()
             self._buffered.clear()
@@ -288,6 +299,8 @@ class JobDispatcher:
             self._queue.update_other(entry, is_initial=not self._revision)
             if entry.key == keys.answered:
                 self._forward_answer(job_id=entry.value.decode(errors="replace"))
+            elif entry.key.startswith(keys.cancel_request):
+                self._cancel_requests.update(entry)
             elif entry.key.startswith(keys.worker):
                 self._apply_worker(entry.key.removeprefix(keys.worker), is_registered=entry.version > 0)
 

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from zmesh.errors import NetworkError, UnknownJob, UsageError, WrongJobState
+from zmesh.functions.jobs.cancellation import cancel_job
+from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.queries.index import IndexedJobStore
-from zmesh.functions.jobs.records import read_record
+from zmesh.functions.jobs.records import JobRecord, read_record
 from zmesh.functions.jobs.retry import for_each
 from zmesh.functions.jobs.status import ENDED, JobState
 from zmesh.state.protocol.kv_store import KeyValue
@@ -55,14 +56,19 @@ async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: 
     return await _change_each(store, oldest_first, retry, "retried")
 
 
-async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
-    """Cancel the matching jobs, and return their number.
+async def cancel_matching(
+    store_of: StoreOf, store: IndexedJobStore, wanted: JobFilter, *, children: bool, dry_run: bool
+) -> int:
+    """Cancel the matching jobs, and return their number. With ``children``, their descendants are cancelled too.
 
     The newest job goes first, so that the slots of cancelled jobs do not go to jobs that are cancelled next.
     """
 
+    def still_matches(record: JobRecord) -> bool:
+        return not record.has_ended and store.index.matches(wanted, record)
+
     async def cancel(job_id: str, _: KeyValue) -> bool:
-        return await store.cancel(job_id, only_if=partial(store.index.matches, wanted))
+        return await cancel_job(store_of, store, job_id, children=children, only_if=still_matches)
 
     selected = await store.index.select(wanted, default_states=UNFINISHED)
     if dry_run:

@@ -112,7 +112,7 @@ class Worker:
         # This client sends the dispatcher each ``Demand``, and keeps the last ``Supply`` as ``latest``. ``refill`` asks
         # for more jobs if slots are free, and ``ask_soon`` reports a change of ``deferred`` or ``dropped``.
         self._dispatch_client = DispatchClient(name, context, shared.channel, self._may_claim)
-        new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
+        new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog, shared.store_of)
         self._election = DispatcherElection(
             name, context, self._registered.by_name, self._dispatch_client, new_dispatcher
         )
