@@ -40,5 +40,6 @@ Both sides:
 - ``cancellation``: cancels a job together with its descendants.
 - ``diagnostics``: the attempts of a job with their tracebacks and logs, and the timeline of its steps.
 - ``retention``: deletes the oldest ended jobs.
+- ``ended_list``: finds the ended jobs that exceed a limit, without reading all of them.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.
 """

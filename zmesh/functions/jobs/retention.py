@@ -1,12 +1,9 @@
 """``JobRetention``: deletes the oldest ended jobs of one function, to keep the store within its budget.
 
-Each job that ends adds an ``EndedJob`` to a list in the Raft store, under the key "ended/TIME UID". These keys sort by
-time, so a job's age is tested by comparing its key with a *cutoff key*. Jobs are deleted for two reasons:
+``EndedList`` finds those jobs. They are deleted for two reasons:
 
-- *Pruning* enforces one function's limits on the number, age and size of its finished jobs.
+- *Pruning* enforces one function's limits on the age and size of its finished jobs.
 - *Reclaiming* deletes jobs that are within those limits, because the whole store is nearly full.
-
-"Ended" and "finished" include failed and cancelled jobs, whereas ``is_done`` means that a job has succeeded.
 """
 
 from __future__ import annotations
@@ -14,7 +11,9 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, aclosing
+from heapq import heappop, heappush
 from typing import Final
 
 import msgspec
@@ -23,21 +22,21 @@ from zmesh.base.model import show_size
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
 from zmesh.functions.jobs.diagnostics.attempts import log_key
-from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, absent, decode_or_none, unchanged
+from zmesh.functions.jobs.ended_list import ONLY_DATA_LEFT, EndedEntry, EndedList
+from zmesh.functions.jobs.records import ENDED_JOB_BYTES, JobKeys, JobRecord, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all, for_each, slices
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.certificates import show_time
+from zmesh.security.policy.rules import Act
 from zmesh.state.budget import StoreBudget
 from zmesh.state.large_values import collect_chunks
-from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn, TxnDone
+from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-# Each function keeps up to this many successful jobs, plus up to this many failed or cancelled jobs.
-MAX_RETAINED_JOBS: Final = 10_000
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
-RETENTION_RULE: Final = f"finished jobs are kept for a week, up to the last {MAX_RETAINED_JOBS:,} and a size limit"
+RETENTION_RULE: Final = "finished jobs are kept for a week, up to a size limit"
 # While the store is nearly full, finished jobs are deleted every ``RECLAIM_INTERVAL_S``, until the store uses only
 # ``RECLAIM_TO_RATIO`` of its size budget.
 RECLAIM_INTERVAL_S: Final = 60.0
@@ -46,8 +45,7 @@ RECLAIM_TO_RATIO: Final = 0.7
 RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
 # Even in a full store, finished jobs may use 1/16 of its size limit. Deleting those would free too little space.
 KEPT_DIVISOR: Final = 16
-# Pruning reads the list of all finished jobs, which is expensive. So it runs only after this many more jobs have
-# finished, or when the newly finished jobs add up to 1/16 of the size limit.
+# Pruning runs after this many more jobs have finished, or when those add up to 1/16 of the size limit.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
 # Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
@@ -55,11 +53,8 @@ PRUNE_BYTES_DIVISOR: Final = 16
 BATCH: Final = MAX_TXN_OPERATIONS // 5
 # No key is smaller than this one, so no job counts as too old.
 _NO_AGE_CUTOFF: Final = ""
-# An empty ``job_id`` marks a partly deleted job: its status is gone, but its data may remain.
-_ONLY_DATA_LEFT: Final = EndedJob(job_id="", size=0, has_data=True)
-
-# An entry in the list of finished jobs, together with its decoded value.
-EndedEntry = tuple[KeyValue, EndedJob]
+# No key of a job is larger than this one, so every job counts as too old.
+_ALL_TOO_OLD: Final = "\U0010ffff"
 
 
 class _ParentState(enum.Enum):
@@ -71,7 +66,7 @@ class _ParentState(enum.Enum):
 
 
 class JobRetention:
-    """Limits the number, age and total size of one function's finished jobs.
+    """Limits the age and total size of one function's finished jobs.
 
     Failed and cancelled jobs are counted separately from successful jobs, so that many successes cannot push out a
     failure before somebody has inspected it. Each of the two categories may use half of the size limit, plus whatever
@@ -82,17 +77,20 @@ class JobRetention:
     Several nodes can safely prune at the same time, because each deletion is a compare-and-swap.
     """
 
-    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime) -> None:
+    def __init__(self, function: str, store: StrongStore, keys: JobKeys, runtime: NodeRuntime) -> None:
+        self._function = function
         self._store = store
         self._keys = keys
         self._runtime = runtime
         self._clock_steps = runtime.clock_steps
         self._budget = store.budget
         self._bytes_since_prune = 0
+        # The keys, in the list of finished jobs, of the jobs that have made the next pruning due.
+        self._added_keys: list[str] = []
         self._is_due = False
         self._prune_task: asyncio.Task[None] | None = None
 
-    def record_end(self, done: TxnDone, size: int) -> None:
+    def record_end(self, done: TxnDone, record: JobRecord, size: int) -> None:
         """Count a finished job of ``size`` bytes, and start pruning if pruning is due.
 
         ``done`` is the result of the transaction that finished the job. ``done.answers[0]`` is the number of jobs that
@@ -102,6 +100,7 @@ class JobRetention:
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
         if is_due_by_count or self._bytes_since_prune > self._budget.function_limit_bytes // PRUNE_BYTES_DIVISOR:
+            self._added_keys.append(self._keys.end_key(record))
             self.prune_soon()
 
     def prune_soon(self) -> None:
@@ -118,42 +117,47 @@ class JobRetention:
                 self._is_due = False
                 await self._prune_once()
         except NetworkError as error:
-            # For example, the access policy may forbid this node to delete job data. A worker will prune the jobs
-            # later.
             logger.debug("cannot remove finished jobs right now: %s", error)
 
     async def _prune_once(self) -> None:
-        entries = await retry_until_available(self.entries)
+        added_keys = self._added_keys
+        self._added_keys = []
+        # A node that may only call the function can cancel its jobs, but must leave their deletion to a worker.
+        if not self._runtime.access.allows(Act.OFFER, self._function):
+            return
+        ended = await self.load_list(added_keys)
         limit_bytes = self._budget.function_limit_bytes
-        expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
-        deletable = await self._deletable(expired)
-        if self._is_caused_by_size(deletable, kept_count=len(entries) - len(expired)):
-            # Users expect the limits on number and age, but must be told about the size limit.
-            setting = self._budget.function_limit_setting
-            cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
-            await retry_until_available(self._record_cause, cause)
-        await self._delete_in_batches(deletable)
-
-    def _is_caused_by_size(self, deletable: Sequence[EndedEntry], kept_count: int) -> bool:
-        """Whether a job is about to be deleted that neither the limit on number nor that on age explains."""
         age_cutoff_key = self._cutoff_key(RETENTION_MS)
-        if kept_count >= MAX_RETAINED_JOBS:
-            return False
-        return any(job.job_id and entry.key >= age_cutoff_key for entry, job in deletable)
+        changed_keys = []
+        async with aclosing(ended.expired(age_cutoff_key, limit_bytes)) as segments:
+            async for expired in segments:
+                deletable = await self._deletable(expired)
+                if any(job.job_id and entry.key >= age_cutoff_key for entry, job in deletable):
+                    # Users expect the limit on age, but must be told about the size limit.
+                    setting = self._budget.function_limit_setting
+                    cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
+                    await retry_until_available(self._record_cause, cause)
+                await self._delete_in_batches(deletable)
+                changed_keys += [entry.key for entry, _ in deletable[:1]]
+        await retry_until_available(collect_chunks, self._store, self._keys.root)
+        await ended.recount(changed_keys)
+        await ended.save()
 
-    async def entries(self) -> list[KeyValue]:
-        """Read the store's list of finished jobs, the oldest first."""
-        entries, _ = await self._store.items(self._keys.ended, STORE_TIMEOUT_S)
-        return entries
+    async def load_list(self, added_keys: Sequence[str] = ()) -> EndedList:
+        ended = EndedList(self._store, self._keys)
+        await ended.load(added_keys)
+        return ended
 
-    async def delete_early(self, entries: Sequence[KeyValue]) -> None:
-        """Delete the finished jobs in ``entries`` to free space. Jobs that finished very recently are kept."""
+    async def delete_early(self, ended: EndedList, jobs: Sequence[EndedEntry]) -> None:
+        """Delete these finished jobs to free space. Jobs that finished very recently are kept."""
         recent_key = self._cutoff_key(RECLAIM_AFTER_MS)
-        old_enough = [(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]
-        expired = await self._deletable(old_enough)
+        expired = await self._deletable([(entry, job) for entry, job in jobs if entry.key < recent_key])
         if expired:
             await self._record_cause(f"the store used {self._budget.usage}: raise store_limit_bytes or etcd's quota")
             await self._delete_in_batches(expired)
+            await retry_until_available(collect_chunks, self._store, self._keys.root)
+            await ended.recount(entry.key for entry, _ in expired)
+            await ended.save()
 
     async def _record_cause(self, cause: str) -> None:
         """Store why jobs were deleted early, so that any node can include the reason in an ``UnknownJob`` error."""
@@ -162,7 +166,6 @@ class JobRetention:
 
     async def _delete_in_batches(self, expired: Sequence[EndedEntry]) -> None:
         await for_each(self._delete, slices(expired, BATCH), BATCH)
-        await retry_until_available(collect_chunks, self._store, self._keys.root)
 
     def _cutoff_key(self, age_ms: int) -> str:
         """Return the key that splits the list of finished jobs: those with smaller keys are older than ``age_ms``."""
@@ -211,7 +214,7 @@ class JobRetention:
         status, so that nobody can retry a partly deleted job.
 
         A job's other data must be listed first, and is deleted afterwards. Until then, the job stays in the list of
-        finished jobs as ``_ONLY_DATA_LEFT``, so that the next pruning resumes an interrupted deletion.
+        finished jobs as ``ONLY_DATA_LEFT``, so that the next pruning resumes an interrupted deletion.
         """
         keys = self._keys
         writes: list[Operation] = []
@@ -233,7 +236,7 @@ class JobRetention:
                 writes.append(Delete(entry.key))
             elif job.has_data:
                 with_data.append((entry.key, keys.data_by_uid(uid)))
-                writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
+                writes.append(Put(entry.key, msgspec.msgpack.encode(ONLY_DATA_LEFT)))
             else:
                 writes.append(Delete(entry.key))
 
@@ -250,28 +253,54 @@ class JobRetention:
 
 async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
     """Make room in a store that is nearly full, by deleting the oldest finished jobs among several functions."""
-    candidates = []
-    for retention in retentions:
-        entries = await retention.entries()
-        candidates += [(entry, retention) for entry in _beyond_share(entries, budget.guaranteed_retention_bytes)]
-    candidates.sort(key=_by_end_time)
-
-    excess_bytes = _bytes_to_reclaim(budget, sum(_job_of(entry).size for entry, _ in candidates))
-    chosen: dict[JobRetention, list[KeyValue]] = {}
-    for entry, retention in candidates:
-        if excess_bytes <= 0:
-            break
-        chosen.setdefault(retention, []).append(entry)
-        excess_bytes -= _job_of(entry).size
-    for retention, entries in chosen.items():
-        await retention.delete_early(entries)
+    lists = [await retention.load_list() for retention in retentions]
+    share_bytes = _guaranteed_share(budget, [ended.size_bytes for ended in lists])
+    excess_bytes = _bytes_to_reclaim(budget, sum(max(0, ended.size_bytes - share_bytes) for ended in lists))
+    chosen = await _oldest_beyond_share(lists, share_bytes, excess_bytes)
+    for retention, ended, jobs in zip(retentions, lists, chosen, strict=True):
+        await retention.delete_early(ended, jobs)
 
 
-def _beyond_share(entries: list[KeyValue], guaranteed_bytes: int) -> list[KeyValue]:
-    """Return the finished jobs of one function that do not fit into its guaranteed share of the store."""
-    if not guaranteed_bytes:
-        return entries
-    return [entry for entry, _ in expired_jobs(entries, _NO_AGE_CUTOFF, guaranteed_bytes)]
+def _guaranteed_share(budget: StoreBudget, sizes_bytes: Sequence[int]) -> int:
+    """Return how much each function keeps. It is less than usual if finished jobs alone would keep the store full."""
+    share_bytes = budget.guaranteed_retention_bytes
+    target_bytes = RECLAIM_TO_RATIO * budget.usage.limit_bytes
+    while sum(min(size_bytes, share_bytes) for size_bytes in sizes_bytes) > target_bytes:
+        share_bytes //= 2
+    return share_bytes
+
+
+async def _oldest_beyond_share(
+    lists: Sequence[EndedList], share_bytes: int, wanted_bytes: float
+) -> list[list[EndedEntry]]:
+    """Choose the oldest jobs of all lists, until they have ``wanted_bytes``. Returns those of each list."""
+    chosen: list[list[EndedEntry]] = [[] for _ in lists]
+    # This heap has the next job of each list, as (its "TIME UID", the list's index, the job).
+    heads: list[tuple[str, int, EndedEntry]] = []
+    async with AsyncExitStack() as stack:
+        sources = [await stack.enter_async_context(aclosing(_beyond_share(ended, share_bytes))) for ended in lists]
+        to_advance = list(range(len(lists)))
+        while wanted_bytes > 0:
+            for index in to_advance:
+                async for entry, job in sources[index]:
+                    _, _, time_and_uid = entry.key.rpartition("/")
+                    heappush(heads, (time_and_uid, index, (entry, job)))
+                    break
+            if not heads:
+                break
+            _, index, (entry, job) = heappop(heads)
+            chosen[index].append((entry, job))
+            wanted_bytes -= job.size
+            to_advance = [index]
+    return chosen
+
+
+async def _beyond_share(ended: EndedList, share_bytes: int) -> AsyncGenerator[EndedEntry]:
+    """Yield the finished jobs of one function that do not fit into its share of the store, the oldest first."""
+    async with aclosing(ended.expired(_NO_AGE_CUTOFF if share_bytes else _ALL_TOO_OLD, share_bytes)) as segments:
+        async for jobs in segments:
+            for job in jobs:
+                yield job
 
 
 def _bytes_to_reclaim(budget: StoreBudget, candidate_bytes: int) -> float:
@@ -280,52 +309,3 @@ def _bytes_to_reclaim(budget: StoreBudget, candidate_bytes: int) -> float:
     above_target_bytes = usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes
     above_minimum_bytes = candidate_bytes - usage.limit_bytes // KEPT_DIVISOR
     return min(above_minimum_bytes, above_target_bytes)
-
-
-def _by_end_time(candidate: tuple[KeyValue, JobRetention]) -> str:
-    entry, _ = candidate
-    _, _, time_and_uid = entry.key.rpartition("/")
-    return time_and_uid
-
-
-def _job_of(entry: KeyValue) -> EndedJob:
-    return decode_or_none(entry.value, EndedJob) or _ONLY_DATA_LEFT
-
-
-def expired_jobs(entries: Sequence[KeyValue], age_cutoff_key: str, limit_bytes: int) -> list[EndedEntry]:
-    """Return the finished jobs that exceed a retention limit or are partly deleted, the oldest first."""
-    succeeded: list[EndedEntry] = []
-    unsuccessful: list[EndedEntry] = []
-    for entry in reversed(entries):
-        job = _job_of(entry)
-        # A stored entry may lack ``is_done``. Such entries have data mainly if the job has not succeeded.
-        is_done = not job.has_data if job.is_done is None else job.is_done
-        category = succeeded if is_done else unsuccessful
-        category.append((entry, job))
-
-    expired = [
-        *_expired_in_category(succeeded, age_cutoff_key, _bytes_left_by(unsuccessful, limit_bytes)),
-        *_expired_in_category(unsuccessful, age_cutoff_key, _bytes_left_by(succeeded, limit_bytes)),
-    ]
-    return sorted(expired, key=lambda pair: pair[0].key)
-
-
-def _bytes_left_by(other_category: Sequence[EndedEntry], limit_bytes: int) -> int:
-    """Return a category's share of the size limit: what the other category leaves unused, but at least half."""
-    other_bytes = sum(job.size for _, job in other_category[:MAX_RETAINED_JOBS])
-    return max(limit_bytes // 2, limit_bytes - other_bytes)
-
-
-def _expired_in_category(newest_first: Sequence[EndedEntry], age_cutoff_key: str, share_bytes: int) -> list[EndedEntry]:
-    expired = []
-    total_bytes = 0
-    for newer_jobs, (entry, job) in enumerate(newest_first):
-        total_bytes += job.size
-        exceeds_count = newer_jobs >= MAX_RETAINED_JOBS
-        # The newest job is kept whatever its size.
-        exceeds_size = total_bytes > share_bytes and newer_jobs > 0
-        is_too_old = entry.key < age_cutoff_key
-        is_partly_deleted = not job.job_id
-        if exceeds_count or exceeds_size or is_too_old or is_partly_deleted:
-            expired.append((entry, job))
-    return expired

@@ -93,7 +93,6 @@ from zmesh.state.notices import Notices
 from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import (
     Compare,
-    Delete,
     Get,
     KeyValue,
     Operation,
@@ -204,7 +203,7 @@ class JobStore(ABC):
         self._queue_warning = UsageWarning(
             IncidentKind.QUEUE_FULL, function, self.count_free_bytes, runtime.incidents, runtime.tasks
         )
-        self.retention = JobRetention(strong, self.keys, runtime)
+        self.retention = JobRetention(function, strong, self.keys, runtime)
         self.timeout_s = DefaultTimeout(runtime.with_min_wait(STORE_TIMEOUT_S))
         self._large_spawns = LargeSpawns()
         # This is the store revision of the last change to any job's status that this node has made or seen.
@@ -757,7 +756,7 @@ class JobStore(ABC):
             done = await self.strong.transact(txn, self.timeout_s)
             if done.succeeded:
                 self.record_revision(done.revision)
-                self.retention.record_end(done, record.data_bytes)
+                self.retention.record_end(done, ended, record.data_bytes)
                 return CancelOutcome(was_open=True, has_request=needs_request)
             if parent is not None and _revision_at(done, 0) != parent.operand:
                 raise GuardFailed
@@ -805,11 +804,7 @@ class JobStore(ABC):
             wakes_ms=0 if record.starts else record.start_ms,
             notices=b"",
         )
-        writes: list[Operation] = [
-            Delete(self.keys.end_key(record)),
-            Delete(self.keys.cancel_request + job_id),
-            *self.notice_writes(queued),
-        ]
+        writes = [*self.keys.retry_writes(job_id, record), *self.notice_writes(queued)]
         return await self._enqueue(job_id, queued, status.mod_revision, writes, parent)
 
     async def unblock(self, job_id: str) -> None:

@@ -72,8 +72,8 @@ JOB_ANSWER = "answer "
 JOB_STEP = "step "
 # A node that is allowed to call a function may write keys with these prefixes, under "~job/FUNCTION/".
 # They hold the unfinished jobs, the id of the job that was last given an answer, the requests to cancel children, the
-# ended jobs, and the queue's size.
-CALLERS_KEYS: Final = ("live/job/", "live/bell", "live/cancel/", "ended/", "count/")
+# ended and the retried jobs, and the queue's size.
+CALLERS_KEYS: Final = ("live/job/", "live/bell", "live/cancel/", "ended/", "retried/", "count/")
 # Callers may set a job's status only to queued or cancelled. These are the first bytes of those two statuses.
 CALLERS_STATES: Final = (b"q", b"c")
 

@@ -259,6 +259,6 @@ async def _end_job(
     )
     done = await attempt.claim.settle(*ending, *writes)
     if done is not None:
-        attempt.context.store.retention.record_end(done, size)
+        attempt.context.store.retention.record_end(done, record, size)
         attempt.runtime.ended_jobs[record.state] += 1
     return done
