@@ -111,7 +111,7 @@ class BlockingJobs:
         Args:
             function: The name of a function, or None for all functions.
             state: Only list jobs in this state.
-            owner: Only list jobs that this gateway token has spawned.
+            owner: Only list the jobs of the gateway tokens with this name, or of one ``NAME~SUFFIX``.
             since: Only list jobs spawned at or after this time, which needs a time zone.
             until: Only list jobs spawned before this time, which needs a time zone.
             id_prefix: Only list jobs whose ids begin with this string.

@@ -21,7 +21,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from copy import deepcopy
+from copy import copy, deepcopy
 from functools import cached_property, partial
 from itertools import chain, count
 from types import FunctionType, MethodType
@@ -282,6 +282,12 @@ class Step:
             return canonical((self.label, *self._arguments_as_passed), keeps_defaults=True)
         except Mismatch:
             return None
+
+    def uncached(self) -> Step:
+        """Return a copy that computes the canonical forms of the arguments again."""
+        duplicate = copy(self)
+        vars(duplicate).pop("_serializable_arguments", None)
+        return duplicate
 
     @cached_property
     def _has_temporary_path(self) -> bool:

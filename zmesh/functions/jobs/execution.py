@@ -651,9 +651,13 @@ class Execution(JobInvocation):
             # A replay recognizes the spawn like a step, by its function and arguments. If a deploy has changed their
             # defaults, it falls back on the arguments that were passed.
             as_passed = f"spawn {function} ".encode() + payload
-            identity = b"spawn " + call.identity
-            # The checksums let a blocked job say which argument differs from its history.
-            spawn = Call(identity, fallback_identity=as_passed, checksums=call.checksums(scope.objects.is_in_use))
+
+            def describe(step: Step) -> Call:
+                # The checksums let a blocked job say which argument differs from its history.
+                checksums = step.checksums(scope.objects.is_in_use)
+                return Call(b"spawn " + step.identity, fallback_identity=as_passed, checksums=checksums)
+
+            spawn = scope.call_as_recorded(call, describe)
             # Every attempt must find the same child, so its id is derived from the call, and from the number of
             # identical spawns so far.
             id_seed = child_identity(function, payload)

@@ -19,6 +19,8 @@ import typing
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from itertools import repeat
 from pathlib import PurePath
@@ -39,6 +41,10 @@ _INTEGER: Final = 19
 _NAMED: Final = 20
 # For the classes of these modules, ``str`` returns the whole value.
 _TEXT_MODULES: Final = ("fractions", "ipaddress")
+# The text of an IPv4-mapped IPv6 address begins with this. Python 3.13 has changed the rest, from 102:304 to 1.2.3.4.
+MAPPED_ADDRESS: Final = b"::ffff:"
+_DOTTED_ADDRESS: Final = re.compile(r"(?<=^::ffff:)(\d+)\.(\d+)\.(\d+)\.(\d+)")
+_USES_HEX_ADDRESSES: Final = ContextVar("zmesh_uses_hex_addresses", default=False)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
 # A value without parts, such as a string, is its own form. Only numbers may need a conversion.
 _UNCHANGED: Final = wire.ATOMS - {int, float}
@@ -58,6 +64,21 @@ def canonical(value: object, *, keeps_defaults: bool = False) -> bytes:
         raise Mismatch("", "the value is nested too deeply, or contains itself") from None
     except wire.UNWRITABLE as error:
         raise Mismatch("", str(error)) from None
+
+
+@contextmanager
+def hex_addresses() -> Iterator[None]:
+    """Within this block, an IPv4-mapped address has the form that it has in histories from before Python 3.13."""
+    token = _USES_HEX_ADDRESSES.set(True)
+    try:
+        yield
+    finally:
+        _USES_HEX_ADDRESSES.reset(token)
+
+
+def _in_hex(dotted: re.Match[str]) -> str:
+    octets = bytes(map(int, dotted.groups()))
+    return f"{int.from_bytes(octets[:2]):x}:{int.from_bytes(octets[2:]):x}"
 
 
 def _form(value: Any, keeps_defaults: bool = False) -> Any:
@@ -131,7 +152,8 @@ def _identity_of(value: Any) -> tuple[Any, ...] | None:
             raise TypeError("a lambda has no name: define a function with `def`")
         return "code", qualified_name(value)
     if isinstance(value, complex) or type(value).__module__ in _TEXT_MODULES:
-        return type(value).__name__, str(value)
+        text = _DOTTED_ADDRESS.sub(_in_hex, str(value)) if _USES_HEX_ADDRESSES.get() else str(value)
+        return type(value).__name__, text
     return None
 
 

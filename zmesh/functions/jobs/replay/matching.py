@@ -114,12 +114,23 @@ class CallHistory:
             self._namesakes[digest] = Namesakes(digest, (), self._history)
         return self._namesakes[digest]
 
+    def _digest_of(self, call: Call) -> bytes:
+        # The prefix "5" is the storage format that introduced these digests. It keeps them apart from older ones.
+        return self.names.digest_of(b"5 " + call.identity)
+
+    def is_recorded(self, call: Call) -> bool:
+        """Whether the history has this call, with the same arguments."""
+        fallback = call.fallback_identity
+        if fallback is not None and self.names.digest_of(fallback) in self._digests_by_fallback:
+            return True
+        namesakes = self._namesakes.get(self._digest_of(call))
+        return namesakes is not None and namesakes.has_checksums(tuple(call.checksums.values()))
+
     # -- the first stage: naming a call when it is made ----------------------------------------------------------------
 
     def identify(self, call: Call, task: ScopeTask) -> CallIdentity:
         """Return the identity of a call. It has no name yet if it is unclear which recorded call it repeats."""
-        # The prefix "5" is the storage format that introduced these digests. It keeps them apart from older ones.
-        digest = self.names.digest_of(b"5 " + call.identity)
+        digest = self._digest_of(call)
         fallback_digest = b"" if call.fallback_identity is None else self.names.digest_of(call.fallback_identity)
         # A deploy may have changed a default, and so the digest. The call is then recognized by how it is written.
         recorded_digests = self._digests_by_fallback.get(fallback_digest)
@@ -308,6 +319,9 @@ class Namesakes:
             self._recorded_checksums[recorded.checksums] = None
             if not name.tries:
                 self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
+
+    def has_checksums(self, checksums: tuple[int, ...]) -> bool:
+        return any(agree(recorded, checksums) for recorded in self._recorded_checksums)
 
     def next_origin(self, task: bytes, arguments: bytes) -> CallOrigin:
         ordinal = self._call_counts.get(task, 0)

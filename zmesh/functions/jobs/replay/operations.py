@@ -79,16 +79,7 @@ class StepOperation(Work):
     def __init__(self, invocation: Invocation, step: Step, scope: Scope) -> None:
         self.title = step.name
         self.label = step.label
-        checksums = step.checksums(scope.objects.is_in_use)
-        fallback_identity = step.fallback_identity(scope.objects.is_in_use)
-        self.call = Call(
-            step.identity,
-            step.legacy_identity,
-            fallback_identity,
-            step.encoded_arguments,
-            checksums,
-            step.strict_checksum_count,
-        )
+        self.call = scope.call_as_recorded(step, partial(_describe_step, scope.objects.is_in_use))
         self._invocation = invocation
         self.step = step
         self.arguments = step.mutable_arguments()
@@ -210,6 +201,19 @@ class StepOperation(Work):
     async def _call_in_span(self, attempt: AttemptContext) -> Any:
         with attempt.credentials.hidden_from(attempt.runtime.tracing.work(f"step {self.title}")):
             return await self._invocation.perform(self.step)
+
+
+def _describe_step(is_in_use: Callable[[object], bool], step: Step) -> Call:
+    checksums = step.checksums(is_in_use)
+    fallback_identity = step.fallback_identity(is_in_use)
+    return Call(
+        step.identity,
+        step.legacy_identity,
+        fallback_identity,
+        step.encoded_arguments,
+        checksums,
+        step.strict_checksum_count,
+    )
 
 
 class SleepOperation(Work):

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -41,6 +41,7 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE, ScopeTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
+from zmesh.serialization.recording.canonical import MAPPED_ADDRESS, hex_addresses
 from zmesh.serialization.recording.set_order import record_set_orders, restore_set_orders
 
 
@@ -154,6 +155,16 @@ class Scope:
             self._slot.remove_runnable()
 
     # -- the life of an operation --------------------------------------------------------------------------------------
+
+    def call_as_recorded(self, step: Step, describe: Callable[[Step], Call]) -> Call:
+        """Return ``describe(step)``, with any IPv4-mapped address written as the Python of the history wrote it."""
+        call = describe(step)
+        # A scope that has a history is set up from the start.
+        if not self._is_set_up or not (MAPPED_ADDRESS in call.identity or MAPPED_ADDRESS in call.encoded_arguments):
+            return call
+        with hex_addresses():
+            in_hex = describe(step.uncached())
+        return in_hex if self._calls.is_recorded(in_hex) else call
 
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
         """Give the operation a name for the job's history, and return the coroutine that runs the operation.
