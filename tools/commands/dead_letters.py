@@ -1,4 +1,4 @@
-"""``zmesh dead-letters``: lists, replays and purges the durable messages that handlers could not process.
+"""``zmesh dead-letters``: lists, shows, replays and purges the durable messages that handlers could not process.
 
 Dead letters are stored in the *journal*, an SQLite file, of the receiving node. A running node locks that file, so the
 way to the letters depends on the situation. Each way has a section below:
@@ -8,7 +8,8 @@ way to the letters depends on the situation. Each way has a section below:
 - ``*_in_node`` acts on the node that executes the command. It is called if ``*_on_disk`` has raised ``NodeIsRunning``
   for that node.
 - At the prompt of ``zmesh-node``, ``dead_letters``, ``replay`` and ``purge`` act on the prompt's own node.
-- With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh.
+- With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh. So does ``show``, unless no node
+  runs here and no policy restricts who may read a payload.
 
 A node numbers its dead letters. A *selection* is a list of those numbers, or None for all letters. A command's
 argument ``letters`` has such numbers too, and ``DeadLetter.letter`` is one. ``stored`` is the opened journal of a
@@ -42,7 +43,7 @@ from zmesh.tools.framework.options import (
     network_command,
     whole_number,
 )
-from zmesh.tools.framework.output import clock_time, damage_reports, payload_text, unreached_reports
+from zmesh.tools.framework.output import clock_time, damage_reports, payload_text, unreached_reports, value_fields
 
 if TYPE_CHECKING:
     from zmesh import DeadLetter
@@ -201,6 +202,71 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
         on_stopped=lambda stored: _letter_reports(stored.all() if stored else []),
         on_running=lambda running: _letter_reports(running.dead_letters()),
     )
+
+
+async def show_in_node(context: CommandContext, node: str | None, everywhere: bool, letter: int) -> Reports:
+    # The import is deferred, because it is slow.
+    from zmesh.node.network import node_of
+
+    await context.wait_for_sync()
+    node = node or await _only_node_with_letters(context, everywhere=everywhere)
+    found, payload = await node_of(context.network).letters.read(node, letter, context.timeout_s)
+    for report in _payload_reports(node, found, payload):
+        yield report
+
+
+@disk_command(
+    "dead-letters show",
+    "print the payload of a dead letter: as text in a terminal, and unchanged into a pipe or a file",
+    NODE,
+    EVERYWHERE,
+    Argument("letter", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number),
+    in_node=show_in_node,
+)
+def show_on_disk(settings: ClientSettings, node: str | None, everywhere: bool, letter: int) -> list[Report] | None:
+    """Read the journal if no node runs here. Only a node can apply a policy, so with one, this returns None."""
+    from zmesh.node.files.dead_letters import sealed_error
+    from zmesh.security.auditing.log import AuditEvent, record_file_change
+
+    keystore = keystore_of(settings.network_config())
+    is_elsewhere = everywhere or (node is not None and node not in keystore.names())
+    if is_elsewhere or not keystore.exists() or keystore.running() or keystore.policy():
+        return None
+    journals = keystore.journals()
+    name = node or _only_name([name for name, path in journals.items() if may_have_rows(path, "dead_letters")])
+
+    def show_stopped(stored: StoredDeadLetters | None) -> list[Report]:
+        _check_exist([letter], stored.all() if stored else [])
+        found, payload = (stored and stored.read(letter)) or (None, b"")
+        if found is None:
+            raise UsageError(f"the payload of dead letter {letter} is corrupt: purge it")
+        if found.message.is_sealed:
+            raise sealed_error(found)
+        record_file_change(journals[name], AuditEvent.DEAD_LETTER_READ)
+        return _payload_reports(name, found, payload)
+
+    return _with_journal(settings, name, show_stopped)
+
+
+async def _only_node_with_letters(context: CommandContext, *, everywhere: bool) -> str:
+    """The one node of this machine, or of the mesh, that has dead letters."""
+    from zmesh.node.network import node_of
+    from zmesh.security.policy.enforcer import machine_of
+
+    results, _ = await node_of(context.network).letters.ask("count", "", [], context.timeout_s)
+    machine = machine_of(context.network.node_id)
+    names = [each.node_id for each in results if each.count]
+    return _only_name([name for name in names if everywhere or machine_of(name) == machine])
+
+
+def _only_name(names: list[str]) -> str:
+    """The single one of the nodes with dead letters. Raises ``UsageError`` if there are several, or none."""
+    if len(names) > 1:
+        choices = " or ".join(sorted(names)[:MAX_NAMED])
+        raise UsageError(f"each node numbers its own dead letters: choose one with --node, {choices}")
+    if not names:
+        raise UsageError(f"no dead letter was found: {EVERYWHERE_ADVICE}")
+    return names[0]
 
 
 @_subcommand(
@@ -547,6 +613,17 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
         "failed_ms": letter.failed_ms,
         "error": letter.error,
     }
+
+
+def _payload_reports(node: str, letter: DeadLetter, payload: bytes) -> list[Report]:
+    from zmesh.frontend.summaries import summarize
+
+    message = zmesh.AgentMessage(letter.from_agent, letter.to_agent, payload, encoding=letter.encoding)
+    fields = {"node_id": node, **_letter_fields(letter), **value_fields(message)}
+    report = Report("dead_letter", fields=fields, data=payload)
+    if not letter.encoding:
+        return [report]
+    return [Report("", [f"its value: {summarize(payload, letter.encoding)}"], beside_output=True), report]
 
 
 def _replay_reports(

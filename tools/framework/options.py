@@ -608,7 +608,7 @@ TOPICS = {
 # This has the help text of each group of subcommands.
 GROUPS = {
     "jobs": "list, inspect, answer, cancel, retry and unblock jobs",
-    "dead-letters": "list, replay or purge dead letters: durable messages that a node's handlers could not process",
+    "dead-letters": "list, show, replay or purge dead letters: durable messages that handlers could not process",
     "state": "read, write and watch shared state",
     "audit": "search, export and verify the audit log",
     "policy": "manage the access policy",

@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.node.files.dead_letters import MAX_LISTED
+from zmesh.tools.commands.doctor import check_dead_letters
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/durable-messages.md"
 HOUR_S = 3600
@@ -106,17 +106,78 @@ async def test_nodes_that_are_silent_or_off_are_named(mesh):
 
 @pytest.mark.slow
 @directed
-async def test_a_list_is_bounded_and_says_so_while_a_purge_covers_all(mesh):
-    a, _ = await with_letters(mesh, range(1001), error="long " * 500)
-    for number in range(18):
-        await mesh.node(f"idle-{number}")
-    for node_id, listed in ("", MAX_LISTED // 20), ("b", 1000):
-        found, unreached = await ask(a, "list", node_id)
-        assert (counts(found), unreached) == ({"b": 1001}, {"b": "not_asked"})
-        assert [each.letter for each in found["b"].letters] == list(range(1, listed + 1))
-        assert {len(each.error) for each in found["b"].letters} == {500}
+async def test_list_is_complete_however_long_it_is(mesh):
+    a, _ = await with_letters(mesh, range(2500), error="long " * 500)
+    found, unreached = await ask(a, "list")
+    assert unreached == {}
+    assert [each.letter for each in found["b"].letters] == list(range(1, 2501))
+    assert {len(each.error) for each in found["b"].letters} == {500}
     found, unreached = await ask(a, "purge")
-    assert (counts(found), unreached) == ({"b": 1001}, {})
+    assert (counts(found), unreached) == ({"b": 2500}, {})
+
+
+@directed
+async def test_node_that_is_still_working_is_not_given_up(mesh):
+    a, b = await with_letters(mesh, [1])
+    acting = node_of(b.network).letters._acting
+    await b.call(acting.acquire)
+    listing = asyncio.ensure_future(ask(a, "list"))
+    await asyncio.sleep(10)
+    await b.call(acting.release)
+    found, unreached = await listing
+    assert (counts(found), unreached) == ({"b": 1}, {})
+
+
+async def with_payload(mesh, payload):
+    """The node b has one dead letter with this payload."""
+    a, b = await mesh.node("a"), await mesh.node("b", durable_attempts=1)
+    await b.agent(7, handler=lambda message: 1 / 0)
+    await a.call(a.network.send, 7, payload, durable=True)
+    await mesh.until(lambda: b.statistics.lost_dead_letter, 10, "the message has failed")
+    return a, b
+
+
+@pytest.mark.parametrize("payload", [b"", b"\x1b[2J\xff", bytes(range(256)) * 4096], ids=["empty", "binary", "1 MiB"])
+@directed
+async def test_payload_is_read_exactly_on_its_node_and_from_another(mesh, payload):
+    a, b = await with_payload(mesh, payload)
+    assert await b.call(b.network.dead_letter_payload, 1) == payload
+    assert await a.call(a.network.dead_letter_payload, 1, node_id="b") == payload
+    assert len(await b.call(b.network.dead_letters)) == 1
+
+
+@pytest.mark.parametrize(
+    ("letter", "node_id", "error"),
+    [(2, "b", "no dead letter 2"), (1, None, "no dead letter 1"), (1, "c", "'c' has no"), ("1", "b", "its number")],
+)
+@directed
+async def test_payload_of_an_unknown_dead_letter_is_a_usage_error(mesh, letter, node_id, error):
+    a, _ = await with_payload(mesh, b"task")
+    with pytest.raises(zmesh.UsageError, match=error):
+        await a.call(a.network.dead_letter_payload, letter, node_id=node_id)
+
+
+@directed
+async def test_only_an_administrator_reads_a_payload(mesh):
+    a, b = await with_payload(mesh, b"task")
+    c = await mesh.node("c")
+    await a.call(a.network.apply_policy, b'[admins]\nnodes = ["a"]\nmay.do = "everything"\n')
+    await asyncio.sleep(1)
+    assert await a.call(a.network.dead_letter_payload, 1, node_id="b") == b"task"
+    for node in b, c:
+        with pytest.raises(zmesh.Refused, match="administer"):
+            await node.call(node.network.dead_letter_payload, 1, node_id="b")
+
+
+@directed
+async def test_doctor_reports_dead_letters_for_as_long_as_they_exist(mesh):
+    a, b = await with_letters(mesh, [1, 2])
+    await a.call(a.network.apply_policy, b'[admins]\nnodes = ["b"]\nmay.do = "everything"\n')
+    await b.start()
+    await asyncio.sleep(3)
+    assert [each.text for each in await a.call(check_dead_letters, a.network)] == ["b has 2 dead letters"]
+    await b.call(b.network.purge_dead_letters)
+    assert await a.call(check_dead_letters, a.network) == []
 
 
 @pytest.mark.slow

@@ -7,8 +7,6 @@ import pytest
 
 import zmesh
 from tests.support.directed import DirectedNode, directed
-from zmesh.base.incidents import revoked_machine_in
-from zmesh.node.network import recorded_incidents_of
 from zmesh.security.protocol.chains import EPHEMERAL_MARK
 from zmesh.testing.authority import certify
 from zmesh.testing.environment.machine import SimulatedMachine
@@ -397,16 +395,6 @@ async def test_replay_does_not_override_a_later_revocation(mesh):
     await hub.call(hub.network.reinstate, "laptop")
     await revoke(hub)
     await letters_of(mesh, desk, 5)
-
-
-@unhurried
-async def test_incident_of_a_dead_letter_names_the_revoked_machine(mesh):
-    hub, desk, laptop = await office(mesh)
-    await stored_at(desk, laptop, 1)
-    await revoke(hub)
-    await letters_of(mesh, desk, 1)
-    (incident,) = [each for each in recorded_incidents_of(desk.network) if each.kind == "dead_letter"]
-    assert revoked_machine_in(incident) == "laptop"
 
 
 @unhurried

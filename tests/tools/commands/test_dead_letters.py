@@ -7,13 +7,14 @@ import json
 import os
 import shutil
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zmesh
-from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, run_via_node
+from tests.tools.programs import PATIENCE_S, NodeHere, Terminal, command, config_of, node_here, run_here, run_via_node
 from zmesh.base.system import PeerProcess
 from zmesh.messaging.durable.stopped_node import StoredDeadLetters
 from zmesh.node.files.file_service import service_address
@@ -113,6 +114,50 @@ def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: 
     assert letters(tmp_path, "purge", "--all")[0]["purged"] == 1
     assert letters(tmp_path, "list") == []
     assert run_here("zmesh", "dead-letters", "list", "--node", "desk", home=tmp_path).stdout == b"no dead letters\n"
+
+
+CONTROL_SEQUENCES = "one\x1b[2J\x1b]0;title\x07\x9b1m\r\ntwo\x00"
+
+
+def test_payload_is_exact_in_a_pipe_and_text_in_a_terminal(tmp_path: Path) -> None:
+    fill(tmp_path, CONTROL_SEQUENCES)
+    ended = run_here("zmesh", "dead-letters", "show", "1", home=tmp_path)
+    assert (ended.returncode, ended.stdout) == (0, CONTROL_SEQUENCES.encode())
+    assert "no dead letter 2" in refusal(tmp_path, "show", "2", "--node", "desk")
+
+    with start_failing(tmp_path):
+        asked = run_via_node("dead-letters", "show", "1", "--json", home=tmp_path)
+        assert json.loads(asked.stdout).items() >= {"node_id": "desk", "payload": CONTROL_SEQUENCES}.items()
+        with closing(Terminal(command("zmesh", "dead-letters", "show", "1"), home=tmp_path)) as terminal:
+            terminal.expect("two.*\n")
+            assert terminal.wait() == 0
+    assert terminal.screen.replace("\r\n", "").isprintable()
+    assert b"dead_letters.read" in run_here("zmesh", "audit", "search", "--json", home=tmp_path).stdout
+
+
+def test_payload_of_a_sealed_message_is_not_shown(tmp_path: Path) -> None:
+    async def send_sealed(node: NodeHere) -> None:
+        config = config_of(tmp_path, node_id="sender", bootstrap=node.event("banner")["addresses"])
+        async with zmesh.AgentNetwork(config) as network:
+            await network.registry.wait_for_agent(9, timeout_s=PATIENCE_S)
+            agent = await network.register_agent(7)
+            receipt = await agent.send(9, b"secret", durable=True, sealed=True)
+            with pytest.raises(zmesh.MessageFailed):
+                await receipt.handled(PATIENCE_S)
+            with pytest.raises(zmesh.UsageError, match="is sealed"):
+                await network.dead_letter_payload(1, node_id="desk")
+
+    with start_failing(tmp_path) as node:
+        asyncio.run(send_sealed(node))
+        assert node.stop()[0] == 0
+    assert "is sealed" in refusal(tmp_path, "show", "1", "--node", "desk")
+
+
+def test_doctor_reports_the_dead_letters_of_a_stopped_node(filled: Path) -> None:
+    with node_here(filled, "--name", "attic"):
+        assert b"!!  desk has 1 dead letter\n" in run_via_node("doctor", home=filled).stdout
+        letters(filled, "purge", "--all")
+        assert b"dead letter" not in run_via_node("doctor", home=filled).stdout
 
 
 def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_path: Path) -> None:

@@ -624,8 +624,7 @@ class DurableInbox:
         remedy = "" if revocation is None else REVOKED_REMEDY
         self._losses.record(LossCause.REFUSED, span, text, remedy)
         self._tell_sender(span, LossCause.REFUSED, text)
-        revoked = revocation.machine if revocation is not None and self._policy.is_revoked(span) else ""
-        self._losses.report_dead_letter(stored.visible_id(span.first), stored.to_agent, text, revoked)
+        self._losses.report_dead_letter(stored.visible_id(span.first), stored.to_agent, text)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0, revoked_ms=revoked_ms))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
@@ -904,6 +903,10 @@ class DurableInbox:
         self._refuse_revoked(dict.fromkeys(span.sequence for span in spans))
         return len(found)
 
+    async def read_letter(self, letter_id: int) -> tuple[DeadLetter, bytes] | None:
+        await self._updates.wait_until_submitted()
+        return await wait_for_callback(partial(self.table.read_letter, letter_id))
+
     async def letters(self, letter_ids: list[int]) -> list[StoredSpan]:
         """The dead letters with these ids, including their payloads, except those that are gone."""
         await self._updates.wait_until_submitted()
@@ -1101,12 +1104,12 @@ class InboxLosses:
                 remedy=remedy,
             )
 
-    def report_dead_letter(self, message_id: str, to_agent: int, error: str, revoked: str = "") -> None:
+    def report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
         reason = (
             f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
             "dead-letters list' or network.dead_letters(), then replay or purge it"
         )
-        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason, revoked=revoked)
+        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 
 
 class PathOrder:

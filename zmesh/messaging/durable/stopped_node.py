@@ -65,6 +65,11 @@ class StoredDeadLetters:
         """The dead letters, the oldest first. Raises ``JournalError``."""
         return wait_for(self.inbox.dead_letters)
 
+    def read(self, letter: int) -> tuple[DeadLetter, bytes] | None:
+        """A dead letter and its payload as it is stored, or None if there is no such letter."""
+        found: tuple[DeadLetter, bytes] | None = wait_for(partial(self.inbox.read_letter, letter))
+        return found
+
     def replay(self, letters: Iterable[int], to: int | None = None) -> int:
         """Put dead letters back into the inbox: the node gives them to handlers when it starts. Returns their number.
 

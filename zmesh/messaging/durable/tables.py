@@ -57,6 +57,7 @@ from zmesh.messaging.durable.storage.rows import (
     part_of,
 )
 from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
+from zmesh.messaging.protocol.frames import SEALED
 
 SCANNED_ROWS: Final = 1024
 
@@ -233,6 +234,10 @@ class InboxEntry(NamedTuple):
     attempts: int
     encoding: Encoding = Encoding.BYTES
     given_id: str = ""  # The sender has chosen this id.
+
+    @property
+    def is_sealed(self) -> bool:
+        return self.message_type >= SEALED
 
 
 @exported_from("zmesh")
@@ -472,6 +477,16 @@ class InboxTable(SpanTable):
         requested = list(letters)
         self.journal.submit(lambda connection: self._letters.read(connection, requested), done)
 
+    def read_letter(self, letter: int, done: Done[tuple[DeadLetter, bytes] | None]) -> None:
+        """Read one dead letter and its payload. ``done`` gets None if the letter is missing or damaged."""
+
+        def read(connection: sqlite3.Connection) -> tuple[DeadLetter, bytes] | None:
+            listed = self._read_dead_letters(connection, [letter])
+            payloads = [payload for span in self._letters.read(connection, [letter]) for payload in span.payloads or ()]
+            return (listed[0], payloads[0]) if listed and payloads else None
+
+        self.journal.submit(read, done)
+
     def replay(self, letters: Iterable[int], done: Done[list[StoredSpan]] | None = None) -> None:
         """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
 
@@ -562,10 +577,10 @@ class InboxTable(SpanTable):
             span.journal_id = self._journal_id_of(span.row)
         return heads
 
-    def _read_dead_letters(self, connection: sqlite3.Connection) -> list[DeadLetter]:
+    def _read_dead_letters(self, connection: sqlite3.Connection, letters: list[int] | None = None) -> list[DeadLetter]:
         return [
             DeadLetter(letter, self._entry(span, failure.attempts), failure.error, failure.failed_ms)
-            for letter, span, failure in self._letters.heads(connection)
+            for letter, span, failure in self._letters.heads(connection, letters)
         ]
 
     def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredSpan]:

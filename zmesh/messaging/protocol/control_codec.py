@@ -611,7 +611,7 @@ class GroupsReport(QueryReply, frozen=True, tag=39):
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
 
 
-# The numbers of this many dead letters fit into one record, and a listing of this many takes about 1 MB.
+# The numbers of this many dead letters fit into one record.
 MAX_LETTERS: Final = 1000
 
 
@@ -621,10 +621,9 @@ class AskDeadLetters(NodeQuery, frozen=True, tag=40):
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
     """
 
-    action: Literal["list", "replay", "purge"]
+    action: Literal["count", "list", "show", "replay", "purge"]
     node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
     letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
-    limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
 
 
 class SequenceDeclined(ControlMessage, frozen=True, tag=53):

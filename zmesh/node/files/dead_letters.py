@@ -1,4 +1,4 @@
-"""Lists, replays and purges the dead letters of the whole mesh, for ``zmesh dead-letters --everywhere``.
+"""Counts, lists, reads, replays and purges the dead letters of the whole mesh, for ``zmesh dead-letters``.
 
 A *dead letter* is a durable message whose delivery has been given up. It stays in a node's journal until an operator
 replays or purges it.
@@ -28,6 +28,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, MAX_LETTERS, AskDeadLetters, AuditReport
+from zmesh.messaging.validation import checked_letters
 from zmesh.node.admin.auditor import Auditor
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.node.environment import NodeHome
@@ -37,16 +38,18 @@ from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Cause, Unreached
 
-# One listing has at most this many dead letters, however large the mesh is. Each node gets an equal share.
-MAX_LISTED: Final = 10_000
 PART_BYTES: Final = INLINE_BYTES - 64  # Each part of an answer is one record.
-TRUNCATED_DETAIL: Final = (
-    f"only its oldest dead letters are listed: up to {MAX_LETTERS:,} with --node, and all on its machine"
-)
+PARTS_IN_FLIGHT: Final = 64  # Control messages need no credit, so an answer waits for an ack after this many parts.
+# A node that is still working on a request sends an empty part at this interval, so that the asker keeps waiting.
+KEEPALIVE_S: Final = 0.5
 INCOMPLETE_DETAIL: Final = (
     "some of these dead letters do not exist, or the policy still withholds them from their receivers"
 )
-AUDIT_EVENTS: Final = {"replay": AuditEvent.DEAD_LETTERS_REPLAYED, "purge": AuditEvent.DEAD_LETTERS_PURGED}
+AUDIT_EVENTS: Final = {
+    "show": AuditEvent.DEAD_LETTER_READ,
+    "replay": AuditEvent.DEAD_LETTERS_REPLAYED,
+    "purge": AuditEvent.DEAD_LETTERS_PURGED,
+}
 
 # One part of the answer to ``AskDeadLetters``. It has the same wire message as a part of the audit log. The ``entries``
 # of all parts, when joined, are a list of ``JournalResult`` in MessagePack.
@@ -56,8 +59,8 @@ DeadLettersPart = AuditReport
 class JournalResult(Struct, array_like=True, frozen=True):
     """The result of an action on one node's journal.
 
-    ``count`` is the number of dead letters that were found, replayed or purged. For the action "list", ``letters`` has
-    the oldest of them.
+    ``count`` is the number of dead letters that were found, replayed or purged. The actions "list" and "show" return
+    the ``letters`` too, and "show" the ``payload`` of its one letter, unless that is sealed.
     """
 
     node_id: str
@@ -66,10 +69,11 @@ class JournalResult(Struct, array_like=True, frozen=True):
     # The cause has a meaning only if there is a ``detail``.
     cause: Cause = "refused"
     detail: str = ""  # If the result is incomplete, this explains the cause.
+    payload: bytes | None = None
 
 
 class MeshDeadLetters:
-    """Lists, replays and purges dead letters on all nodes, and serves such requests. Used on the event loop's thread.
+    """Acts on the dead letters of all nodes, and serves such requests. Used on the event loop's thread.
 
     Each node acts on its own journal. Stopped nodes, such as former workers, have journals too. Those are handled by
     the running node whose name sorts first in the same home directory or, if no node runs there, by the command's own
@@ -101,15 +105,15 @@ class MeshDeadLetters:
     async def ask(
         self, action: str, node_id: str, letters: list[int], timeout_s: float
     ) -> tuple[list[JournalResult], list[Unreached]]:
-        """Ask the mesh to "list", "replay" or "purge" dead letters.
+        """Ask the mesh to "count", "list", "show", "replay" or "purge" dead letters.
 
         ``node_id`` selects one node's journal, and ``letters`` selects dead letters by number. Empty values select all.
-        Returns the results, and the nodes whose results are missing or incomplete.
+        Returns the results, and the nodes whose results are missing or incomplete. A node is given up
+        when it has been silent for ``timeout_s``.
         """
         own = self._runtime.node_id
         records = self._nodes_to_ask(node_id)
-        limit = MAX_LETTERS if node_id else min(MAX_LETTERS, MAX_LISTED // len(records))
-        request = _checked_request(action, node_id, letters, limit)
+        request = _checked_request(action, node_id, letters)
 
         answers = await query_each(
             partial(self._ask_node, request, timeout_s),
@@ -125,6 +129,23 @@ class MeshDeadLetters:
             return results, _failures_among(of_requested_node)
         asked = [record.node_id for record in records] + [result.node_id for result in results]
         return results, await self._propagation.unreached(asked, _failures_among(results))
+
+    async def read(self, node_id: str, letter: int, timeout_s: float) -> tuple[DeadLetter, bytes]:
+        """Return a dead letter of a node, and its payload. Raises ``Refused``, ``UsageError``, ``NetworkError``."""
+        # A node trusts its own requests, but its dead letters include messages that the policy has withheld from it.
+        self._runtime.access.check(Act.ADMINISTER)
+        results, unreached = await self.ask("show", node_id, checked_letters([letter]), timeout_s)
+        result = next((result for result in results if result.letters), None)
+        if result is None:
+            if not unreached:
+                raise UsageError(f"the node {node_id!r} has no dead letter {letter}: list its dead letters first")
+            raise NetworkError(
+                f"cannot read dead letter {letter} of {node_id!r}: {unreached[0].node_id}: {unreached[0].detail}"
+            )
+        found = result.letters[0]
+        if result.payload is None:
+            raise sealed_error(found)
+        return found, result.payload
 
     def _nodes_to_ask(self, node_id: str) -> list[NodeRecord]:
         """Return only the node with this name if it is running. Otherwise any node may have its journal."""
@@ -143,12 +164,16 @@ class MeshDeadLetters:
         def make_request(request_id: int) -> AskDeadLetters:
             return replace(request, request_id=request_id)
 
+        silence = asyncio.timeout(timeout_s)
+
         def add_part(part: DeadLettersPart) -> bool:
+            if not silence.expired():
+                silence.reschedule(self._runtime.loop.time() + timeout_s)
             parts.extend(part.entries)
             return part.is_last
 
         with suppress(TimeoutError, NetworkError, MsgspecError):
-            async with asyncio.timeout(timeout_s):
+            async with silence:
                 await self._rpc.call(name, make_request, DeadLettersPart, add_part)
             return msgpack.decode(b"".join(parts), type=list[JournalResult])
         return [JournalResult(name, cause="silent", detail=f"no answer within {timeout_s:g} s, but it may still act")]
@@ -159,45 +184,52 @@ class MeshDeadLetters:
         self._runtime.tasks.spawn(self._answer(reply_to, request))
 
     async def _answer(self, reply_to: Outbox, request: AskDeadLetters) -> None:
-        data = msgpack.encode(await self._act_on_journals(reply_to.origin.node_id, request))
-        for start in range(0, len(data), PART_BYTES):
-            end = start + PART_BYTES
-            if reply_to.closed is None:
+        keepalives = self._runtime.tasks.spawn(_send_keepalives(reply_to, request.request_id))
+        try:
+            data = msgpack.encode(await self._act_on_journals(reply_to.origin.node_id, request))
+        finally:
+            keepalives.cancel()
+        with suppress(NetworkError):  # The asker is gone.
+            for number, start in enumerate(range(0, len(data), PART_BYTES), start=1):
+                if reply_to.closed is not None:
+                    return
+                end = start + PART_BYTES
                 reply_to.append_control(
                     DeadLettersPart(request.request_id, [data[start:end]], is_last=end >= len(data))
                 )
+                if number % PARTS_IN_FLIGHT == 0:
+                    await reply_to.acknowledged(reply_to.next_record - 1)
 
     async def _act_on_journals(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
         """Carry out a request on each journal for which this node answers."""
-        if not self._runtime.access.may(asker, Act.ADMINISTER):
+        # Any node may count, so that ``zmesh doctor`` works on every machine.
+        if request.action != "count" and not self._runtime.access.may(asker, Act.ADMINISTER):
             return [JournalResult(self._runtime.node_id, detail=explain_refusal(asker, Act.ADMINISTER, ""))]
+        if request.action == "show" and len(request.letters) != 1:
+            return [JournalResult(self._runtime.node_id, detail="a payload is read for exactly one dead letter")]
         results = []
-        room = request.limit  # This many more dead letters may be listed, from all journals together.
         async with self._acting:
             journals = await in_thread(self._journals, request.node_id)
             for name, path in journals.items():
                 try:
                     if path is None:
-                        letters, count = await self._act_on_own_journal(request)
+                        result = await self._act_on_own_journal(request)
                     else:
-                        letters, count = await in_thread(self._act_without_revival, name, path, request)
+                        result = await in_thread(self._act_without_revival, name, path, request)
                 except NetworkError as error:
-                    results.append(JournalResult(name, detail=str(error)))
-                    continue
-                if request.action == "list":
-                    result = _listing_result(name, letters[:room], count)
-                    room -= len(result.letters)
-                else:
-                    if count:
-                        self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=count, outcome="done")
-                    result = _change_result(name, count, selected_count=len(request.letters or letters))
+                    result = JournalResult(name, detail=str(error))
+                if result.count and request.action in AUDIT_EVENTS:
+                    self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=result.count, outcome="done")
                 results.append(result)
         return results
 
-    def _act_without_revival(self, name: str, path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
+    def _act_without_revival(self, name: str, path: Path, request: AskDeadLetters) -> JournalResult:
+        # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
+        if not may_have_rows(path, "dead_letters"):
+            return _result_without_letters(name, request)
         machine = self._home.machine
         with nullcontext() if machine is None else machine.without_revival(name):
-            return _act_on_stopped_journal(path, request)
+            return _act_on_stopped_journal(name, path, request)
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
         """Return the journals that this node handles, by node name, limited to ``wanted`` unless that is "". Blocks.
@@ -211,19 +243,35 @@ class MeshDeadLetters:
             journals.update(self._home.idle_journals())
         return {name: path for name, path in journals.items() if wanted in ("", name)}
 
-    async def _act_on_own_journal(self, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
-        """Act on this node's journal. Return the dead letters that it had, and how many the action has covered."""
+    async def _act_on_own_journal(self, request: AskDeadLetters) -> JournalResult:
+        own = self._runtime.node_id
         if not self._home.journal or not self._home.journal.exists():
-            return [], 0
+            return _result_without_letters(own, request)
+        if request.action == "show":
+            return _payload_result(own, await self._durable.read_dead_letter(request.letters[0]))
         letters = await self._durable.dead_letters()
-        if request.action == "list" or not letters:
-            return letters, len(letters)
+        if request.action in ("count", "list"):
+            return _listing_result(own, letters, request)
+        numbers = _selected_numbers(letters, request)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)
-        # ``request.letters`` and ``dead_letter.letter`` are numbers of dead letters. An empty selection means all.
-        return letters, await act(request.letters or [dead_letter.letter for dead_letter in letters])
+        return _change_result(own, await act(numbers), selected_count=len(numbers))
 
 
-def _checked_request(action: str, node_id: str, letters: list[int], limit: int) -> AskDeadLetters:
+def sealed_error(letter: DeadLetter) -> UsageError:
+    return UsageError(
+        f"dead letter {letter.letter} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it: "
+        "replay it to that agent"
+    )
+
+
+async def _send_keepalives(reply_to: Outbox, request_id: int) -> None:
+    while True:
+        await asyncio.sleep(KEEPALIVE_S)
+        if reply_to.closed is None:
+            reply_to.append_control(DeadLettersPart(request_id, [], is_last=False))
+
+
+def _checked_request(action: str, node_id: str, letters: list[int]) -> AskDeadLetters:
     """Build the request, and raise ``UsageError`` if other nodes would refuse to decode it.
 
     msgspec checks the limits of fields only when it converts data. So the request is built from its wire form: a list
@@ -232,16 +280,37 @@ def _checked_request(action: str, node_id: str, letters: list[int], limit: int) 
     tag = AskDeadLetters.__struct_config__.tag
     request_id = 0  # The id is set when the request is sent.
     try:
-        return convert([tag, request_id, action, node_id, letters, limit], AskDeadLetters)
+        return convert([tag, request_id, action, node_id, letters], AskDeadLetters)
     except MsgspecError as error:
         raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
 
 
-def _listing_result(node_id: str, letters: list[DeadLetter], total: int) -> JournalResult:
-    """Build the result of "list", which is incomplete if the journal has more than these ``letters``."""
+def _selected_numbers(letters: list[DeadLetter], request: AskDeadLetters) -> list[int]:
+    """The numbers of the dead letters that a request selects. An empty selection means all."""
+    return request.letters or [dead_letter.letter for dead_letter in letters]
+
+
+def _result_without_letters(node_id: str, request: AskDeadLetters) -> JournalResult:
+    is_change = request.action in ("replay", "purge")
+    return _change_result(node_id, 0, selected_count=len(request.letters) if is_change else 0)
+
+
+def _listing_result(node_id: str, letters: list[DeadLetter], request: AskDeadLetters) -> JournalResult:
+    """Build the result of "count" or "list"."""
+    if request.action == "count":
+        return JournalResult(node_id, len(letters))
     listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in letters]
-    detail = TRUNCATED_DETAIL if len(listed) < total else ""
-    return JournalResult(node_id, total, listed, cause="not_asked", detail=detail)
+    return JournalResult(node_id, len(letters), listed)
+
+
+def _payload_result(node_id: str, found: tuple[DeadLetter, bytes] | None) -> JournalResult:
+    """Build the result of "show". Not even the ciphertext of a sealed message leaves its node."""
+    if found is None:
+        return JournalResult(node_id)
+    letter, payload = found
+    if letter.message.is_sealed:
+        return JournalResult(node_id, 0, [letter])
+    return JournalResult(node_id, 1, [letter], payload=payload)
 
 
 def _change_result(node_id: str, count: int, *, selected_count: int) -> JournalResult:
@@ -253,14 +322,14 @@ def _failures_among(results: list[JournalResult]) -> list[Unreached]:
     return [Unreached(result.node_id, result.cause, result.detail) for result in results if result.detail]
 
 
-def _act_on_stopped_journal(path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
-    """Act on the journal of a stopped node, with a result like that of ``_act_on_own_journal``. Blocks."""
-    # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
-    if not may_have_rows(path, "dead_letters"):
-        return [], 0
+def _act_on_stopped_journal(node_id: str, path: Path, request: AskDeadLetters) -> JournalResult:
+    """Like ``_act_on_own_journal``, for a stopped node. Blocks."""
     with StoredDeadLetters(path) as stored:
+        if request.action == "show":
+            return _payload_result(node_id, stored.read(request.letters[0]))
         letters = stored.all()
-        if request.action == "list":
-            return letters, len(letters)
+        if request.action in ("count", "list"):
+            return _listing_result(node_id, letters, request)
+        numbers = _selected_numbers(letters, request)
         act = stored.purge if request.action == "purge" else stored.replay
-        return letters, act(request.letters or [dead_letter.letter for dead_letter in letters])
+        return _change_result(node_id, act(numbers), selected_count=len(numbers))
