@@ -191,7 +191,7 @@ class Losses:
         *,
         given_id: str = "",
         from_agent: int,
-        to_agent: int,
+        to_agent: int | None,
         detail: str = "",
         from_node: str | None = None,
         remedy: str = "",

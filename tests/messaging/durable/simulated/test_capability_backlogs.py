@@ -162,6 +162,7 @@ async def test_work_expires_in_the_backlog_and_frees_its_space(mesh):
 
     with pytest.raises(zmesh.MessageFailed, match="expired while it waited for a worker"):
         await expiring.handled(timeout_s=3)
+    assert [(loss.message_id, loss.to_agent) for loss in intake.losses()] == [(expiring.message_id, None)]
     await sender.send(3, bytes(90_000), durable=True)
     started = []
     await intake.register_agent(capabilities=["embed"], handler=recorder(started))

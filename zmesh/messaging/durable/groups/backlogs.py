@@ -24,8 +24,6 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from msgspec.structs import replace
-
 from zmesh.base.model import Capability
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
@@ -359,8 +357,7 @@ class QueueBacklogs:
             affected[backlog] = None
             backlog.cursors.clear()
             detail = f"the message's TTL expired while it waited for a worker of {backlog.target.name!r}"
-            # The backlog's made-up id would mean nothing in the log.
-            self._shipper.lose(sent_span(stored), replace(stored, to_agent=0), LossCause.EXPIRED, "expired", detail)
+            self._shipper.lose(sent_span(stored), stored, LossCause.EXPIRED, "expired", detail)
             self.remove(backlog, stored)
         for backlog in affected:
             if backlog.count:
