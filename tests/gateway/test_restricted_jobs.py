@@ -8,9 +8,10 @@ import traceback
 import pytest
 
 import zmesh
+from tests.gateway.http.test_job_filters import typed
 from tests.gateway.http.test_jobs import client, ids, open_office
 from tests.gateway.support.simulated import at_desk
-from tests.gateway.test_authorization import Attempt
+from tests.gateway.test_authorization import Attempt, policy, with_store
 from zmesh.node.network import node_of
 from zmesh.security.policy.parser import read_policy
 
@@ -160,6 +161,25 @@ async def test_tracebacks_and_logs_need_administer(desk, way):
     assert way == "stuck step" or whole[0]["log"][0]["message"].startswith("the order failed")
     for may in ((), ("administer", "ask order")):
         assert await client(desk, None, *may)("GET", f"jobs/order/{one}/attempts") == (200, whole)
+
+
+@with_store
+async def test_a_machine_without_administer_shows_no_traceback_to_its_tokens_and_commands(desk):
+    await asyncio.sleep(5.0)
+    await open_shop(desk)
+    anna = client(desk, "anna")
+    _, job = await anna("POST", "jobs/order?id=one", {"way": "step"})
+    await anna("GET", "jobs/order/one/result")
+    for more, is_shown in (([], False), (["administer"], True)):
+        await desk.network.apply_policy(policy("desk", ["ask >", "offer >", *more]))
+        await asyncio.sleep(5.0)
+        _, attempts = await anna("GET", "jobs/order/one/attempts")
+        for text in (str(attempts), await typed(desk, f"jobs show {job['id']} --function order")):
+            assert ("no price" in text, "CONFIDENTIAL" in text, "the order failed" in text) == (
+                True,
+                is_shown,
+                is_shown,
+            )
 
 
 @at_desk

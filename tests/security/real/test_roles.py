@@ -13,7 +13,7 @@ from tests.security.makers import OPEN_POLICY
 from tests.security.real.test_inventory import admit
 from tests.security.real.test_revoked import machines
 from tests.support.real_meshes import PATIENCE_S, in_loop
-from tests.tools.programs import run_here
+from tests.tools.programs import run, run_here
 from zmesh.tools.commands.doctor import check_roles
 
 INVITE = ("invite", "--address", "tcp://127.0.0.1:7650")
@@ -90,6 +90,8 @@ async def test_a_machine_keeps_its_roles_without_a_policy_and_is_reported(tmp_pa
         for node in (desk, lamp):
             (finding,) = await check_roles(node)
             assert (finding.is_well, finding.text.endswith("despite their roles: lamp")) == (False, True)
+        doctor = await asyncio.to_thread(run, "zmesh", "doctor", home=tmp_path / "desk")
+        assert (doctor.returncode != 0, b"despite their roles: lamp" in doctor.stdout) == (True, True)
 
         for remaining in (["robot"], []):
             await desk.set_roles("lamp", remaining, timeout_s=PATIENCE_S)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
 
 from msgspec.structs import replace
 
+import zmesh.security
 from zmesh.base.model import MessagePriority
 from zmesh.base.owners import exact_owner
 from zmesh.errors import NotJoined, Refused, UnknownFunction, UnknownJob, UsageError
@@ -373,7 +374,11 @@ class ClientJob:
         """
         attempts = await self._require_full_access().attempts()
         self._require_full_access()
-        if self._jobs.rights.may(*ADMINISTER_MESH):
+        rights = self._jobs.rights
+        # The store gives attempts to every node that may call the function, so this node's own right is checked here.
+        if rights.may(*ADMINISTER_MESH) and rights.network.allows_roles(
+            None, zmesh.security.Act.ADMINISTER, "the mesh"
+        ):
             return attempts
         return [replace(attempt, traceback="", log=[]) for attempt in attempts]
 
