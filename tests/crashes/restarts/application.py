@@ -49,7 +49,6 @@ class Application:
     def __init__(self, mesh: Any) -> None:
         self._mesh = mesh
         self._agent: Any = None
-        self._receipts: list[zmesh.Receipt] = []
 
     async def serve(self, agent_id: int, queue: str, record: Recorder) -> None:
         """Register the agent, and join the durable queue group if ``queue`` is not empty."""
@@ -82,7 +81,7 @@ class Application:
             return Outcome(error=f"{type(error).__name__}: {error}")
 
     async def read(self, feature: str, key: str) -> Any:
-        """For messages, return the ids of those that have reached an inbox. For letters, those of all dead letters."""
+        """For letters, return the ids of all dead letters."""
         state = self._mesh.state
         match feature:
             case "counter":
@@ -91,8 +90,6 @@ class Application:
                 return await state.set("tags").contains(key) or None
             case "retained":
                 return await self._retained_value(key)
-            case "message":
-                return [each.message_id for each in self._receipts if each.state is zmesh.MessageState.DELIVERED]
             case "letter":
                 results, _ = await node_of(self._mesh).letters.ask("list", "", [], TIMEOUT_S)
                 return [letter.message_id for result in results for letter in result.letters]
@@ -128,7 +125,6 @@ class Application:
                 await self._mesh.topic("orders", int).publish(value, durable=True)
             case (("message" | "letter"), _):
                 receipt = await self._agent.send(int(key), f"{feature} {value}".encode(), durable=True)
-                self._receipts.append(receipt)
                 return receipt.message_id
             case _, None:
                 await state.delete(f"{feature}/{key}", consistency=zmesh.ConsistencyLevel[feature])

@@ -70,6 +70,14 @@ class StateModel:
         return [] if token > previous else [Violation("goes back", "lock", f"token {token} follows {previous}")]
 
 
+@dataclass(eq=False)
+class Run:
+    """When one process of a program was launched, and when it had ended."""
+
+    began: float
+    ended: float = inf
+
+
 @dataclass
 class SentMessage:
     """A confirmed durable message, or one group's copy of an event. Numbers grow in the order of sending."""
@@ -79,12 +87,9 @@ class SentMessage:
     # An agent's id, or a queue's name.
     receiver: str
     sender: Program
-    sender_node: str
+    run: Run
     message_id: str | None = None
     may_repeat: bool = False
-    has_reached_inbox: bool = False
-    # How many handlers had finished when the receiver next started after that.
-    restart_position: float = inf
 
     def __str__(self) -> str:
         return f"{self.number} from {self.sender} to {self.receiver}"
@@ -101,26 +106,15 @@ class MessageModel:
     def record_send(self, message: SentMessage) -> None:
         self._sent[message.receiver, message.number] = message
 
-    def record_arrivals(self, message_ids: Collection[str]) -> None:
-        for message in self._sent.values():
-            if message.message_id in message_ids:
-                message.has_reached_inbox = True
-
-    def record_start(self, receiver: Program, handled: Handled) -> None:
-        for message in self._sent.values():
-            if message.has_reached_inbox and message.receiver == str(receiver.agent_id):
-                message.restart_position = min(message.restart_position, len(handled))
-
     def record_kill(self) -> None:
         for message in self._sent.values():
             message.may_repeat = True
 
     def check_delivery(self, handled: Handled, running: Collection[Program]) -> Iterator[Violation]:
-        """Yield the messages that a running receiver still lacks. Those of a named sender may wait for its return."""
+        """Yield the messages that a running receiver still lacks."""
         receivers = {name for program in running for name in (str(program.agent_id), program.queue)}
         for key, message in self._sent.items():
-            is_available = message.sender.fixed_name is None or message.sender in running
-            if is_available and message.receiver in receivers and key not in handled:
+            if message.receiver in receivers and key not in handled:
                 yield Violation("is undelivered", message.feature, str(message))
 
     def check_repeats(self, handled: Handled) -> Iterator[Violation]:
@@ -129,23 +123,23 @@ class MessageModel:
                 yield Violation("is repeated", message.feature, str(message))
 
     def check_order(self, handled: Handled) -> Iterator[Violation]:
-        """Compare the first deliveries of each sender's messages to an agent. A queue group promises no order.
+        """Compare the first deliveries of each machine's messages to an agent. A queue group has several members.
 
-        The order holds for each name of the sender's node. Across names, it holds for the inbox of a restarted agent.
+        A message stays behind the earlier ones of its process, and those of processes that had ended before its start.
         """
         messages = [self._sent[key] for key in dict.fromkeys(handled) if key in self._sent]
-        earlier_by_pair: dict[tuple[Program, str], list[SentMessage]] = {}
+        earlier_by_pair: dict[tuple[str, str], list[SentMessage]] = {}
         for message in messages:
             if message.feature == "group":
                 continue
-            earlier = earlier_by_pair.setdefault((message.sender, message.receiver), [])
+            earlier = earlier_by_pair.setdefault((message.sender.machine, message.receiver), [])
             for other in earlier:
                 if other.number < message.number:
                     continue
-                if other.sender_node == message.sender_node:
+                if other.run is message.run:
                     yield Violation("is reordered", "message", f"{message} came after {other.number}")
-                elif handled.index((other.receiver, other.number)) >= message.restart_position:
-                    yield Violation("is overtaken in the inbox", "message", f"{message} came after {other.number}")
+                elif message.run.ended < other.run.began:
+                    yield Violation("is overtaken after a restart", "message", f"{message} came after {other.number}")
             earlier.append(message)
 
     def check_dead_letters(self, listed: Outcome) -> Iterator[Violation]:

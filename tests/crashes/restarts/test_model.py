@@ -3,7 +3,7 @@
 import pytest
 
 from tests.crashes.restarts.application import Operation, Outcome
-from tests.crashes.restarts.model import MessageModel, Program, SentMessage, StateModel
+from tests.crashes.restarts.model import MessageModel, Program, Run, SentMessage, StateModel
 
 pytestmark = pytest.mark.computes
 
@@ -52,44 +52,41 @@ def test_fencing_tokens_must_grow():
     [
         (SHOP, [SHOP], False),
         (SHOP, [PACKER], True),
-        (NAMED_SHOP, [PACKER], False),
-        (NAMED_SHOP, [PACKER, NAMED_SHOP], True),
+        (NAMED_SHOP, [PACKER], True),
     ],
 )
-def test_a_message_may_wait_only_for_its_receiver_or_a_named_sender(receiver, sender, running, is_due):
-    model = model_with(SentMessage("message", 1, receiver, sender, "desk"))
+def test_a_message_may_wait_only_for_its_receiver(receiver, sender, running, is_due):
+    model = model_with(SentMessage("message", 1, receiver, sender, Run(0)))
     assert any(model.check_delivery([], running)) == is_due
     assert not any(model.check_delivery([(receiver, 1)], running))
 
 
 def test_only_messages_from_before_a_kill_may_repeat():
-    model = model_with(SentMessage("message", 1, "13", SHOP, "desk"))
+    model = model_with(SentMessage("message", 1, "13", SHOP, Run(0)))
     model.record_kill()
-    model.record_send(SentMessage("message", 2, "13", SHOP, "desk"))
+    model.record_send(SentMessage("message", 2, "13", SHOP, Run(0)))
     assert kinds(model.check_repeats([("13", 1), ("13", 1), ("13", 2)])) == []
     assert kinds(model.check_repeats([("13", 1), ("13", 2), ("13", 2)])) == ["is repeated"]
 
 
 @pytest.mark.parametrize(
-    ("order", "in_inbox", "expected"),
+    ("order", "expected"),
     [
-        ([4, 1, 2, 1, 3], ["1", "2"], []),
-        ([2, 1, 3], [], ["is reordered"]),
-        ([1, 3, 2], ["1"], []),
-        ([1, 3, 2], ["1", "2"], ["is overtaken in the inbox"]),
+        ([4, 1, 2, 1, 3], []),
+        ([2, 1, 3], ["is reordered"]),
+        ([1, 3, 2], ["is overtaken after a restart"]),
     ],
 )
-def test_the_messages_of_one_sender_keep_their_order(order, in_inbox, expected):
-    senders = {1: (SHOP, "desk"), 2: (SHOP, "desk"), 3: (SHOP, "desk/2"), 4: (NAMED_SHOP, "desk/shop")}
-    model = model_with(*(SentMessage("message", number, "13", *senders[number], str(number)) for number in senders))
-    model.record_arrivals(in_inbox)
-    model.record_start(PACKER, [])
+def test_the_messages_of_one_machine_keep_their_order_across_restarts(order, expected):
+    first = Run(began=0, ended=2)
+    senders = {1: (NAMED_SHOP, first), 2: (NAMED_SHOP, first), 3: (SHOP, Run(began=3)), 4: (PACKER, Run(began=1))}
+    model = model_with(*(SentMessage("message", number, "13", *senders[number]) for number in senders))
     assert kinds(model.check_order([("13", number) for number in order])) == expected
 
 
 def test_each_rejected_message_must_be_listed():
     model = model_with(
-        SentMessage("letter", 1, "13", SHOP, "desk", "id"), SentMessage("message", 2, "13", SHOP, "desk")
+        SentMessage("letter", 1, "13", SHOP, Run(0), "id"), SentMessage("message", 2, "13", SHOP, Run(0))
     )
     assert kinds(model.check_dead_letters(Outcome(["id"]))) == []
     assert kinds(model.check_dead_letters(Outcome([]))) == ["is unlisted"]

@@ -16,6 +16,7 @@ from tests.crashes.restarts.model import (
     Handled,
     MessageModel,
     Program,
+    Run,
     SentMessage,
     StateModel,
     Violation,
@@ -96,6 +97,9 @@ class RestartTrial:
         self._programs = programs_of(plan)
         # The node name of each running program, oldest first.
         self._running: dict[Program, str] = {}
+        # The latest run of each program. Its times are positions in the order of all starts and ends.
+        self._runs: dict[Program, Run] = {}
+        self._events = itertools.count()
         self._values = itertools.count(1)
         self._state = StateModel()
         self._messages = MessageModel()
@@ -238,7 +242,7 @@ class RestartTrial:
         return not self._is_recovering and all(map(self._nodes_on, self._machines))
 
     async def _start(self, program: Program) -> None:
-        self._messages.record_start(program, self._driver.handled())
+        self._runs[program] = Run(next(self._events))
         node_id = await self._driver.start(program)
         self._note(f"started {program} as {node_id}")
         self._running[program] = node_id
@@ -246,14 +250,15 @@ class RestartTrial:
             self._created_queues.append(program.queue)
 
     async def _stop(self, *programs: Program) -> None:
-        for sender in programs:
-            if sender.agent_id:
-                (arrived,) = await self._driver.perform(sender, [Operation("read", "message")])
-                self._messages.record_arrivals(arrived.value)
         is_kill = self._random.random() < 0.4 and self._plan.kills and programs[0].kind != "script"
         if is_kill:
             await self._kill(programs)
-            return
+        else:
+            await self._end(programs)
+        for program in programs:
+            self._runs[program].ended = next(self._events)
+
+    async def _end(self, programs: Sequence[Program]) -> None:
         self._note(f"stopping {', '.join(map(str, programs))}")
         for program in programs:
             del self._running[program]
@@ -320,14 +325,13 @@ class RestartTrial:
         features = self._random.choices(("message", "letter"), (10, 1), k=self._random.choice((1, 3, 8)))
         sends = [Operation("write", feature, agent_id, next(self._values)) for feature in ("group", *features)]
         self._note(f"  {sender} publishes {sends[0].value}, and sends {agent_id} the numbers up to {sends[-1].value}")
-        node_id = self._running[sender]
         for send in sends:
             for _, outcome in await self._perform(sender, [send]):
                 self._check_success(send, outcome)
                 if outcome.error:
                     continue
                 for receiver in self._created_queues if send.feature == "group" else [agent_id]:
-                    message = SentMessage(send.feature, send.value, receiver, sender, node_id, outcome.value)
+                    message = SentMessage(send.feature, send.value, receiver, sender, self._runs[sender], outcome.value)
                     self._messages.record_send(message)
 
     # -- checking ------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from zmesh.messaging.durable.siblings.summary import summarize_file
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
 from zmesh.node.revival.real_machine import KeystoreMachine
-from zmesh.node.revival.siblings import MAX_NAMED_JOURNALS
+from zmesh.node.revival.siblings import MAX_SCANNED_JOURNALS
 from zmesh.security.crypto.keys import write_private
 from zmesh.security.keystore import Keystore
 from zmesh.security.node_identities import NameUse
@@ -237,7 +237,7 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
     summarized = []
 
     def summarize_slowly(machine, name, **options):
-        if jobs > MAX_NAMED_JOURNALS:
+        if jobs > MAX_SCANNED_JOURNALS:
             has_joined.wait(PATIENCE_S / jobs)
         summarized.append(name)
         return summarize(machine, name, **options)
@@ -246,7 +246,7 @@ async def test_start_beside_spent_directories_revives_none_and_waits_for_few_jou
     async with Mesh(home) as mesh:
         network = await mesh.node("indexer")
         assert await read(network) == b"done"
-        assert len(summarized) <= MAX_NAMED_JOURNALS
+        assert len(summarized) <= MAX_SCANNED_JOURNALS
         has_joined.set()
         await network.topic("orders", str).publish("tea", durable=True)
         orders = await network.topic("orders", str).subscribe(queue="billing", durable=True)

@@ -353,9 +353,9 @@ async def test_revived_node_shows_in_no_list_or_watch(mesh, was_listed):
     assert events[0] is RegistryEventKind.NODE_JOINED or was_listed
 
 
-@pytest.mark.parametrize(("name", "arrives"), [(None, True), ("desk/worker-2", True), ("desk/planner", False)])
+@pytest.mark.parametrize("name", [None, "desk/worker-2", "desk/planner"])
 @directed
-async def test_messages_of_a_stopped_sender_are_delivered_unless_the_user_has_named_it(mesh, name, arrives):
+async def test_messages_of_a_stopped_sender_are_delivered_whatever_its_name(mesh, name):
     desk = SimulatedMachine(mesh, "desk")
     receiver = await start(mesh, desk)
     sender = await start(mesh, desk, name)
@@ -365,12 +365,12 @@ async def test_messages_of_a_stopped_sender_are_delivered_unless_the_user_has_na
     await asyncio.sleep(13)
     assert receiver.problems() == []
     await asyncio.sleep(6)
-    assert (desk.revivals, receiver.problems()) == ([], [("messages_elsewhere", sender.name)] * arrives)
+    assert (desk.revivals, receiver.problems()) == ([], [("messages_elsewhere", sender.name)])
 
     received = []
     await receiver.agent(9, handler=lambda message: received.append(message.payload))
     await asyncio.sleep(2)
-    assert received == [b"0", b"1", b"2"] * arrives
+    assert received == [b"0", b"1", b"2"]
     assert (desk.revived_by, receiver.problems()) == ({}, [])
 
 

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -229,9 +230,11 @@ def test_the_advice_about_waiting_messages_ends_the_doctor_s_complaint(tmp_path:
         reason = node.event("incident", kind="messages_elsewhere")["reason"]
         purge = "dead-letters purge --waiting --node desk --to"
         assert f"'zmesh {purge} ID'" in reason
-        assert b"has unsent durable messages" in run_via_node("doctor", home=tmp_path).stdout
+        assert b"cannot be delivered yet" in run_via_node("doctor", home=tmp_path).stdout
         assert run_via_node(*purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
-        assert b"has unsent durable messages" not in run_via_node("doctor", home=tmp_path).stdout
+        deadline = time.monotonic() + PATIENCE_S
+        while b"cannot be delivered yet" in run_via_node("doctor", home=tmp_path).stdout:
+            assert time.monotonic() < deadline, "the problem outlasts its messages"
         with node_here(tmp_path, "--name", "desk"):
             refused = run_via_node(*purge.split(), "12345", home=tmp_path)
         assert (refused.returncode, b"--waiting needs a stopped one" in refused.stderr) == (2, True)

@@ -72,6 +72,7 @@ from zmesh.messaging.protocol.frames import SEALED
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.security.policy.enforcer import NOBODY
 from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may have this many deliveries at once, unless its concurrency is higher.
@@ -156,7 +157,7 @@ class DurableInbox:
         self.spans = InboxSpans(self.table, self.machine)
         self._policy = InboxPolicy(runtime, locator, self.spans)
         self._losses = InboxLosses(runtime, self.spans)
-        self._path_order = PathOrder(self.spans, self.machine, runtime.clock)
+        self._path_order = PathOrder(self.spans, self.machine, locator, runtime.clock)
         self.letter_expiries = LetterExpiries(runtime, self.table)
         self.letter_limit = LetterLimit(runtime.incidents, letter_limit_bytes, self._pause_or_resume)
         self.stale_letters = StaleLetterChecks(runtime, locator, acks)
@@ -192,8 +193,6 @@ class DurableInbox:
         now = self._runtime.clock()
         self.machine.holds_work = self._locator.is_node_in_maintenance(self._runtime.node_id)
         restored = [part for stored in self._restored for part in self._restore(stored, now)]
-        for stored in self._restored:
-            self.spans.add_leftover(stored)
         self._restored = []
         for _, stored, failure in self._restored_letters:
             self.letter_expiries.add(stored, [stored.message_id])
@@ -388,7 +387,7 @@ class DurableInbox:
             self._runtime.loop.call_soon(self._withhold, effect.span, prefix, decision)
         elif not decision:  # The policy may have changed while the messages waited.
             self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, prefix, decision)
-        elif self.spans.earlier_on_other_paths(stored):
+        elif (earlier := self.spans.earlier_on_other_paths(stored)) and self._path_order.precede(earlier, stored):
             self._runtime.tasks.spawn(self._deliver_in_order(effect, prefix, stored))
         elif must_wait_for_journal:
             self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, prefix, stored))
@@ -791,7 +790,6 @@ class DurableInbox:
                 if stored.earlier_attempts:
                     stored.attempts[stored.first] = stored.earlier_attempts
                 parts += self._restore(stored, now)
-                self.spans.add_leftover(stored)
             self._apply(self.machine.adopt(now, key, end.last, parts))
             if any(map(self._policy.is_revoked, parts)):
                 self._refuse_revoked([key])
@@ -1117,12 +1115,15 @@ class PathOrder:
 
     An ephemeral sender has a permanent node forward its messages. If it switches from node A to node B, they arrive
     here in two sequences. A span from B is then *held back* until the earlier ones from A have ended. The same applies
-    to a sender that had the generated name A, and has B now, but there the TTLs of the held-back sequence limit the
-    wait.
+    if A and B are nodes of one machine, unless their programs sent the two spans while both were running. There, the
+    TTLs of the held-back sequence limit the wait.
     """
 
-    def __init__(self, spans: InboxSpans, machine: DurableReceiver, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, spans: InboxSpans, machine: DurableReceiver, locator: AgentLocator, clock: Callable[[], float]
+    ) -> None:
         self._spans = spans
+        self._locator = locator
         self._machine = machine
         self._clock = clock
         # At these times, the held-back sequences stop waiting for their sender's other names.
@@ -1133,10 +1134,39 @@ class PathOrder:
         # While rows are held back, this event is set whenever their wait may have ended, as when a row is removed.
         self.changed = asyncio.Event()
 
+    def precede(self, earlier: list[StoredSpan], stored: StoredSpan, *, across_names: bool = True) -> list[StoredSpan]:
+        """Those of the earlier spans on other paths that must be delivered before this one."""
+        found = []
+        for other in earlier:
+            if other.sender_node == stored.sender_node:
+                # One of the two spans must have been forwarded. Only such a span carries a proof of its sender.
+                is_ordered = has_proof(other) or has_proof(stored)
+            else:
+                is_ordered = across_names and self._would_block(other, stored)
+                is_ordered = is_ordered and self._is_before_a_restart(other, stored)
+            if is_ordered:
+                found.append(other)
+        return found
+
+    def _would_block(self, earlier: StoredSpan, later: StoredSpan) -> bool:
+        """Whether one span would wait for the other if they were in the same sequence."""
+        if earlier.is_reassignable and self._machine.holds_work:
+            return False
+        return self._locator.concurrency_of(later.to_agent) == 1 or order_key_of(earlier) == order_key_of(later)
+
+    def _is_before_a_restart(self, earlier: StoredSpan, later: StoredSpan) -> bool:
+        """Whether the earlier span's program has ended, or the later one's has begun since, or has its agent now."""
+        sender = later.senders[0]
+        if not self._locator.is_up(earlier.sender_node) or (sender != NOBODY and sender in earlier.senders):
+            return True
+        # An incarnation is the time at which a process started, on the clock of its machine.
+        began_ms = max(self._locator.incarnation_of(span.sender_node) for span in (earlier, later))
+        return earlier.timestamp_ms < began_ms
+
     def must_wait(self, sequence: SequenceKey, stored: StoredSpan) -> bool:
         """Whether an earlier span on another path must be delivered first."""
         across_names = stored.first > self._overtaking.get(sequence, 0)
-        for earlier in self._spans.earlier_on_other_paths(stored, across_names=across_names):
+        for earlier in self.precede(self._spans.earlier_on_other_paths(stored), stored, across_names=across_names):
             # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
             held_back_row = self.held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
             is_stuck = held_back_row is not None and held_back_row != earlier.row

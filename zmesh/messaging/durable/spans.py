@@ -17,21 +17,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from heapq import heappop, heappush
-from typing import Any, Final
+from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
-from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
 from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedSpan, SentSpan
 from zmesh.messaging.protocol.durable.receiver import SUSPECTED_AT_START, DurableReceiver
-from zmesh.messaging.routes.addresses import are_interchangeable
-from zmesh.security.policy.enforcer import NOBODY
+from zmesh.security.policy.enforcer import machine_of
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
 # A failing disk is retried at this interval.
@@ -198,89 +195,46 @@ class InboxSpans:
         self.table = table
         self._machine = machine
         self.by_row: dict[int, StoredSpan] = {}
-        # An ephemeral node's messages can arrive by several paths: from its own journal, or from that of a node that
-        # forwards them. This maps (original node, agent, priority) to the journal id of each path, and then to that
-        # path's spans by row.
-        self._paths: dict[tuple[str, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
-        # *Leftovers* are messages that an earlier process has received. Their sender may have another generated name
-        # by now. This maps (agent, priority) to each sender's journal id, and then to a heap of rows.
-        self._leftovers: dict[tuple[int, int], dict[bytes, list[int]]] = {}
-        # A sending agent may also get another generated name while this process runs. This maps (sending agent,
-        # receiving agent, priority) to each journal id, and then to spans by row.
-        self._by_sender: dict[tuple[int, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
-        # The keys of each row in ``_by_sender``. A span itself forgets the senders of its ended messages.
-        self._sender_keys: dict[int, list[tuple[int, int, int]]] = {}
+        # A machine's messages can arrive by several *paths*: from each of its nodes' journals, or from the journal of a
+        # node that forwards them. This maps (machine, agent, priority) to each path, which is (original node, journal
+        # id), and then to that path's spans by row.
+        self._paths: dict[tuple[str, int, int], dict[tuple[str, bytes], dict[int, StoredSpan]]] = {}
         self._cached_bytes = 0
 
     def add(self, stored: StoredSpan) -> None:
         """Keep a span in memory, and its payloads if it has them and there is room."""
         self.by_row[stored.row] = stored
-        paths = self._paths.setdefault((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
-        paths.setdefault(stored.journal_id, {})[stored.row] = stored
-        if not stored.target:
-            senders = dict.fromkeys(stored.senders)
-            keys = [(sender, stored.to_agent, stored.priority) for sender in senders if sender != NOBODY]
-            self._sender_keys[stored.row] = keys
-            for key in keys:
-                self._by_sender.setdefault(key, {}).setdefault(stored.journal_id, {})[stored.row] = stored
+        node_id = stored.origin or stored.from_node
+        paths = self._paths.setdefault((machine_of(node_id), stored.to_agent, stored.priority), {})
+        paths.setdefault((node_id, stored.journal_id), {})[stored.row] = stored
         if stored.payloads is not None and self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
             self._cached_bytes += stored.payload_bytes
         else:
             stored.payloads = None
 
-    def add_leftover(self, stored: StoredSpan) -> None:
-        """Mark an added span as a leftover. Work items are left out, because they are not ordered across senders."""
-        if not stored.target:
-            paths = self._leftovers.setdefault((stored.to_agent, stored.priority), {})
-            heappush(paths.setdefault(stored.journal_id, []), stored.row)
-
-    def _prune_leftovers(self, removed: StoredSpan) -> None:
-        key = removed.to_agent, removed.priority
-        paths = self._leftovers.get(key, {})
-        rows = paths.get(removed.journal_id, [])
-        while rows and rows[0] not in self.by_row:
-            heappop(rows)
-        if not rows:
-            paths.pop(removed.journal_id, None)
-        if not paths:
-            self._leftovers.pop(key, None)
-
-    def _earlier_leftovers(self, stored: StoredSpan) -> list[StoredSpan]:
-        paths = self._leftovers.get((stored.to_agent, stored.priority), {})
-        oldest = (self.by_row[rows[0]] for journal_id, rows in paths.items() if journal_id != stored.journal_id)
-        earlier = (other for other in oldest if other.timestamp_ms < stored.timestamp_ms)
-        return [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]
-
     def remove(self, stored: StoredSpan) -> None:
         del self.by_row[stored.row]
-        if self._leftovers:
-            self._prune_leftovers(stored)
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
-        _remove_from_path(self._paths, (stored.origin or stored.from_node, stored.to_agent, stored.priority), stored)
-        for key in self._sender_keys.pop(stored.row, ()):
-            _remove_from_path(self._by_sender, key, stored)
+        node_id = stored.origin or stored.from_node
+        key = machine_of(node_id), stored.to_agent, stored.priority
+        paths = self._paths[key]
+        path = node_id, stored.journal_id
+        del paths[path][stored.row]
+        if not paths[path]:
+            del paths[path]
+            if not paths:
+                del self._paths[key]
 
-    def earlier_on_other_paths(self, stored: StoredSpan, *, across_names: bool = True) -> list[StoredSpan]:
-        """The oldest span on each other path from the same sender, if it was sent before this span.
-
-        With ``across_names``, that includes the spans that the sender has sent under other generated node names.
-        """
-        if across_names:
-            if self._leftovers and not stored.target and (leftovers := self._earlier_leftovers(stored)):
-                return leftovers
-            for key in self._sender_keys.get(stored.row, ()):
-                if len(self._by_sender[key]) > 1:
-                    earlier = _earlier_among(self._by_sender[key], stored)
-                    found = [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]
-                    if found:
-                        return found
-        paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
+    def earlier_on_other_paths(self, stored: StoredSpan) -> list[StoredSpan]:
+        """The oldest span on each other path from the same machine, if it was sent before this span."""
+        paths = self._paths.get((machine_of(stored.origin or stored.from_node), stored.to_agent, stored.priority), {})
         if len(paths) < 2:
             return []
-        earlier = _earlier_among(paths, stored)
-        # One of the two spans must have been forwarded. Only such a span carries a proof of its original sender.
-        return [other for other in earlier if has_proof(other) or has_proof(stored)]
+        oldest = (
+            next(iter(rows.values())) for (_, journal_id), rows in paths.items() if journal_id != stored.journal_id
+        )
+        return [other for other in oldest if other.timestamp_ms < stored.timestamp_ms]
 
     def ids_of(self, span: ReceivedSpan) -> list[str]:
         stored = self.by_row[span.row]
@@ -338,20 +292,6 @@ class InboxSpans:
         if stored.payloads is None or span.first < stored.first:
             return None
         return stored.part(span.first, span.last, stored.payloads)
-
-
-def _earlier_among(paths: dict[bytes, dict[int, StoredSpan]], stored: StoredSpan) -> list[StoredSpan]:
-    oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
-    return [other for other in oldest if other.timestamp_ms < stored.timestamp_ms]
-
-
-def _remove_from_path(index: dict[Any, dict[bytes, dict[int, StoredSpan]]], key: object, stored: StoredSpan) -> None:
-    paths = index[key]
-    del paths[stored.journal_id][stored.row]
-    if not paths[stored.journal_id]:
-        del paths[stored.journal_id]
-        if not paths:
-            del index[key]
 
 
 class EndedMessages:

@@ -15,7 +15,7 @@ import msgspec
 
 from zmesh.base.config import nearest
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import Capability, has_generated_name
+from zmesh.base.model import Capability, is_worker_node
 from zmesh.base.records import Pin
 from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
@@ -56,7 +56,6 @@ class AbsentAgentReporter:
         self._access = runtime.access
         self._node_id = runtime.node_id
         self._locator = locator
-        self._has_generated_name = has_generated_name(runtime.node_id)
         self._inbox = inbox
         self._outbox = outbox
         # Maps each absent agent to the time since which messages have waited for it.
@@ -169,8 +168,8 @@ class AbsentAgentReporter:
         if self._access.enforced_or_observed is not None and has_foreign_work:
             return ", on this node (unless the policy allows this node to forward such messages)"
         if is_in_inbox and not all(span.target for span in spans):
-            if self._has_generated_name:
-                return ", on this node or another one of its machine that has no fixed name"
+            if not is_worker_node(self._node_id):
+                return ", on this node or another one of its machine"
             return ", on this node (messages that it has received for an id do not move to another node)"
         return ""
 

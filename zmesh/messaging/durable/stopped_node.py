@@ -10,16 +10,14 @@ one row of the journal, with a run of consecutive messages.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import MessageState, message_sources
-from zmesh.base.process.threads import in_thread
-from zmesh.base.sqlite.files import JournalLoss, holds_messages
+from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.given_ids import stored_durable_ids
@@ -185,25 +183,6 @@ def _report_by_durable_id(journal: MessageJournal, durable_id: str) -> MessageRe
             number = span.first + ids.index(durable_id)
             return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
     return dead_letter_report(wait_for(inbox.dead_letters), durable_id)
-
-
-async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
-    """Report the journals of stopped nodes that hold messages to send.
-
-    A node without a fixed name may get a different name at each start. Its unsent messages then stay in the journal of
-    its previous name. ``journals`` returns a mapping from the name of each stopped node to its journal file.
-    """
-    for name, path in sorted((await in_thread(journals)).items()):
-        # Each journal is a call of its own, so that an exit need not wait for all of them.
-        if not await in_thread(holds_messages, path):
-            continue
-        reason = (
-            f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
-            f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "
-            f"receiver is permanently gone, find it with 'zmesh dead-letters list --waiting --node {name}', and "
-            f"delete its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
-        )
-        incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 
 
 def waits_at_sender(*, is_out: bool) -> MessageReport:

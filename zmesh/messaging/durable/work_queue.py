@@ -682,17 +682,14 @@ class WorkQueue:
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
 
-    def receive_bookmark(self, sequence: OutboxKey, bookmark: Bookmark, *, is_final: bool) -> None:
-        """End the work that a stopped node has finished. With ``is_final``, the rest need not wait for that node."""
+    def receive_bookmark(self, sequence: OutboxKey, bookmark: Bookmark) -> None:
+        """End the work that a stopped node has finished."""
         # If this disk was rolled back, the numbers after that producer's last one here belong to other messages.
         last_known = dict(self._spans.table.known_producers(*sequence)).get(bookmark.producer_id, 0)
         if bookmark.producer_id != UNKNOWN:
             last = min(bookmark.ended, last_known, *(number - 1 for number in bookmark.failed))
             for span in self._workload.spans_of(*sequence, last=last):
                 self.end_parts(span, [(span.first, last)])
-        to_agent, _ = sequence
-        if is_final and to_agent in self._holder_deadlines:
-            self._holder_deadlines[to_agent] = 0.0
 
     def _may_report_on(self, node_id: str, agent_id: int) -> bool:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""

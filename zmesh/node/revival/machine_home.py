@@ -12,6 +12,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import Incident
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.messaging.durable.siblings.unsent import OutboxIndex
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.state.storage import StoppedStore
@@ -22,7 +23,6 @@ class NodeDirectory(NamedTuple):
 
     name: str
     use: NameUse
-    is_named_by_user: bool = False
     has_state: bool = False
     # The number of its last run, or 0 if that cannot be read. It is read only if the node has state.
     incarnation: int = 0
@@ -43,6 +43,8 @@ class Revival(Struct, eq=False):
     has_journal: bool
     # If this names any nodes, the revived node waits only for them, and not for silent peers.
     responsive_peers: tuple[str, ...] = ()
+    # A node that does not open its journal saves this as its index, if the journal has been read.
+    outbox_index: OutboxIndex | None = None
 
     # The reviving node writes these fields.
     must_move_shards: bool = False
@@ -69,8 +71,11 @@ class MachineHome(Protocol):
         machines. ``whole_home`` includes those that are not revoked, and ``also`` names some of them.
         """
 
-    def is_named_by_user(self, name: str) -> bool:
-        """Whether a node gets this name only by asking for it. Blocks."""
+    def other_senders(self) -> list[str]:
+        """The nodes with another machine name that may have durable messages to send. Blocks."""
+
+    def may_have_unsent(self, name: str) -> bool:
+        """Whether a stopped node's outbox may have messages. This is quick, and does not borrow the name. Blocks."""
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
@@ -88,6 +93,12 @@ class MachineHome(Protocol):
         """Read the ``InboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
+        """Replace this node's index, or remove it if that fails. Blocks."""
+
+    def outbox_index_of(self, name: str) -> OutboxIndex | None:
+        """Read the ``OutboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""
+
+    def save_outbox_index(self, index: OutboxIndex) -> None:
         """Replace this node's index, or remove it if that fails. Blocks."""
 
     def identity_of(self, name: str) -> Identity | None:

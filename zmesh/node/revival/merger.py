@@ -63,7 +63,11 @@ class StateMerger:
 
     def _may_merge(self, sibling: Sibling) -> bool:
         """The replicas accept the writes of another machine name only from a node that may replicate every key."""
-        return sibling.directory.has_state and (sibling.is_on_machine or self._access.may_replicate_state(self._own))
+        if not sibling.directory.has_state or sibling.is_on_machine:
+            return sibling.directory.has_state
+        # Otherwise the scan has found it only for its durable messages, and it counts as a machine of its own.
+        is_wanted = self._siblings.includes_whole_home or sibling.directory.name in self._siblings.needed_other_names
+        return is_wanted and self._access.may_replicate_state(self._own)
 
     def _is_merged(self, sibling: Sibling) -> bool:
         """Whether this node has a sibling's state, or gets it from the node that the sibling's mark names."""

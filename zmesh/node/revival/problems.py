@@ -31,7 +31,8 @@ class SiblingProblems:
                 what = "former worker" if is_worker_node(name) else "stopped node"
                 reasons[IncidentKind.MESSAGES_ELSEWHERE, name] = (
                     f"the {what} {name} has durable messages that cannot be delivered yet: start their receivers. "
-                    f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send"
+                    f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send, and "
+                    f"'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
                 )
         for name, sibling in siblings.items():
             if sibling.error:
@@ -59,7 +60,7 @@ class SiblingProblems:
 
 def _has_messages(sibling: Sibling) -> bool:
     summary = sibling.summary
-    if summary is None or not sibling.delivers:
+    if summary is None:
         return False
     # The inbox of a program normally waits for its next start, whereas a former worker may never return.
     return summary.has_messages if is_worker_node(sibling.directory.name) else bool(summary.outbox)

@@ -13,12 +13,14 @@ from typing import Any, Final, TypeVar
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
-from zmesh.base.model import has_generated_name, is_worker_node, now_ms
+from zmesh.base.model import now_ms
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, start_thread, use_daemon_threads
+from zmesh.base.sqlite.files import holds_messages
 from zmesh.errors import KeystoreError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
+from zmesh.messaging.durable.siblings.unsent import OutboxIndex
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.keys import remove, write_private
@@ -31,6 +33,7 @@ STATE_FILE: Final = StateFiles.of(Path()).weak.name
 JOURNAL_LOG: Final = f"{JOURNAL}-wal"
 MARK_FILE: Final = "merged.json"
 INBOX_INDEX_FILE: Final = "inbox.json"
+OUTBOX_INDEX_FILE: Final = "outbox.json"
 
 
 class _FileOfOneRun(Struct):
@@ -46,8 +49,13 @@ class _InboxIndexFile(_FileOfOneRun):
     agents: IndexedAgents
 
 
+class _OutboxIndexFile(_FileOfOneRun):
+    index: OutboxIndex
+
+
 F = TypeVar("F", bound=_FileOfOneRun)
 _decode_mark: Final = json.Decoder(_MarkFile).decode
+_decode_outbox_index: Final = json.Decoder(_OutboxIndexFile).decode
 # Each fetch reads the siblings' indexes, which are large if they have many agents, and rarely change.
 _decode_index: Final = lru_cache(maxsize=8)(json.Decoder(_InboxIndexFile).decode)
 
@@ -68,6 +76,8 @@ class KeystoreMachine:
         self._claim = claim
         self._own = claim.identity.node_id
         self._run = run
+        # The last result of ``may_have_unsent`` for each name, with the version of the journal that it is for.
+        self._has_unsent: dict[str, tuple[Hashable, bool]] = {}
 
     def is_only_node(self) -> bool:
         return all(node.node_id == self._own for node in self._nodes.running())
@@ -85,13 +95,9 @@ class KeystoreMachine:
         others = {name for name in names if machine_of(name) != machine}
         revoked = self._keystore.revoked_among(others) if others else set()
         with nodes.guard():
-            return [
-                self._describe(name, has_state=name in with_state, is_on_machine=name not in others)
-                for name in names
-                if name not in revoked
-            ]
+            return [self._describe(name, has_state=name in with_state) for name in names if name not in revoked]
 
-    def _describe(self, name: str, *, has_state: bool, is_on_machine: bool) -> NodeDirectory:
+    def _describe(self, name: str, *, has_state: bool) -> NodeDirectory:
         try:
             use = self._nodes.use_of(name)
             incarnation = self._incarnation_of(name) if has_state else 0
@@ -100,8 +106,6 @@ class KeystoreMachine:
             return NodeDirectory(
                 name,
                 use,
-                # The messages of another machine name always wait for that name.
-                is_named_by_user=not is_on_machine or self.is_named_by_user(name),
                 has_state=has_state,
                 incarnation=incarnation,
                 merged_by=None if mark is None else mark.merged_by,
@@ -132,10 +136,20 @@ class KeystoreMachine:
             return version
         return version, self._nodes.version_of(name, JOURNAL_LOG)
 
-    def is_named_by_user(self, name: str) -> bool:
-        if "/" in name:
-            return not (has_generated_name(name) or is_worker_node(name))
-        return not self._keystore.gives_out(name)
+    def other_senders(self) -> list[str]:
+        machine = machine_of(self._own)
+        others = (name for name in self._nodes.names_with(JOURNAL) if machine_of(name) != machine)
+        return [name for name in others if self.may_have_unsent(name)]
+
+    def may_have_unsent(self, name: str) -> bool:
+        if self._nodes.has(name, JOURNAL_LOG):
+            return True  # The journal is open, or its process was killed.
+        version = self._journal_version_of(name)
+        known_version, has_unsent = self._has_unsent.get(name, (None, False))
+        if version != known_version:
+            has_unsent = holds_messages(self._nodes.path(name) / JOURNAL)
+            self._has_unsent[name] = version, has_unsent
+        return has_unsent
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         with self._nodes.borrowed(name) as is_borrowed:
@@ -159,9 +173,19 @@ class KeystoreMachine:
         return None if stored is None else stored.agents
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
-        path = self._nodes.path(self._own) / INBOX_INDEX_FILE
+        self._save_or_remove(INBOX_INDEX_FILE, _InboxIndexFile(self._claim.incarnation, agents))
+
+    def outbox_index_of(self, name: str) -> OutboxIndex | None:
+        stored = self._read_if_of_run(name, self._incarnation_of(name), OUTBOX_INDEX_FILE, _decode_outbox_index)
+        return None if stored is None else stored.index
+
+    def save_outbox_index(self, index: OutboxIndex) -> None:
+        self._save_or_remove(OUTBOX_INDEX_FILE, _OutboxIndexFile(self._claim.incarnation, index))
+
+    def _save_or_remove(self, file: str, contents: _FileOfOneRun) -> None:
+        path = self._nodes.path(self._own) / file
         try:
-            write_private(path, json.encode(_InboxIndexFile(self._claim.incarnation, agents)))
+            write_private(path, json.encode(contents))
         except KeystoreError:
             remove(path)
 

@@ -16,6 +16,7 @@ from zmesh.errors import JournalError
 from zmesh.node.assembly import Node
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
+from zmesh.node.revival.outboxes import SiblingOutboxes
 
 POLL_S: Final = 0.05
 # The journal is summarized at this interval. A large summary extends the pause, because it delays the commits.
@@ -43,6 +44,8 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
         if incident.kind in FORWARDED:
             revival.incidents.append(incident)
 
+    if revival.outbox_index is not None:
+        await SiblingOutboxes(machine, is_revived=True).save_index(revival.outbox_index)
     node = Node(revival.config, environment, home, report)
     try:
         await node.start(())

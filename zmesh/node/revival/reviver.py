@@ -13,6 +13,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.siblings.unsent import OutboxIndex, held_back_among
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.revival.first_reads import FirstReads
 from zmesh.node.revival.machine_home import MachineHome, Revival
@@ -46,6 +47,10 @@ class _Run(NamedTuple):
     revival: Revival
     task: asyncio.Task[None]
     turn_ends_at: float
+
+
+def _oldest_ms(sibling: Sibling) -> int:
+    return min((each.first_ms for each in sibling.summary.unsent), default=0) if sibling.summary else 0
 
 
 class Reviver:
@@ -200,7 +205,7 @@ class Reviver:
         summary = sibling.summary
         if revival is not None and revival.summary is not None:
             summary = revival.summary
-        if summary is None or not sibling.delivers or self.is_reserved(name):
+        if summary is None or self.is_reserved(name):
             return False
         return self._durable.can_progress(name, summary)
 
@@ -232,7 +237,9 @@ class Reviver:
                 self._start_run(sibling)
             else:
                 waiting.append(sibling)
-        waiting.sort(key=lambda sibling: sibling.turns)
+        # A node whose messages wait for those of another would only use up its turn.
+        held_back = held_back_among({each.directory.name: each.summary.unsent for each in waiting if each.summary})
+        waiting.sort(key=lambda sibling: (sibling.directory.name in held_back, sibling.turns, _oldest_ms(sibling)))
         room = max(0, MAX_RUNS - sum(not run.revival.must_move_shards for run in self._runs.values()))
         for sibling in waiting[:room]:
             self._start_run(sibling)
@@ -244,6 +251,8 @@ class Reviver:
         has_messages = self._has_deliverable_messages(sibling)
         has_shards = self._is_needed_for_majority(sibling)
         revival = Revival(directory.name, self._config_for(directory.name), has_messages, must_move_shards=has_shards)
+        if not has_messages and sibling.summary is not None:
+            revival.outbox_index = OutboxIndex(list(sibling.summary.unsent), is_complete=True)
         if not self._initial_sync.ended_without_timeout():
             revival.responsive_peers = tuple(each.node_id for each in self._registry.records_up() if not each.client)
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")

@@ -10,13 +10,12 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.model import has_generated_name
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
-from zmesh.messaging.durable.siblings.stopped import IndexedAgents
+from zmesh.messaging.durable.siblings.stopped import IndexedAgents, may_share_inboxes
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
 from zmesh.security.crypto.certificates import Identity
@@ -25,9 +24,9 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.storage import StoppedStore
 
 RETRY: Final = Backoff(1.0, 60.0)
-# A scan reads up to this many journals whose messages wait for their node's name. If there are more, all are read in
-# the background, and only the users of durable queue groups wait for them.
-MAX_NAMED_JOURNALS: Final = 8
+# A scan reads up to this many journals. If there are more, all are read in the background, and only durable messages
+# and queue groups wait for them.
+MAX_SCANNED_JOURNALS: Final = 8
 
 
 class Attempts(Struct):
@@ -51,12 +50,10 @@ class Attempts(Struct):
 class Sibling:
     """A node of this home that has data, and that the registry does not list as a running program."""
 
-    def __init__(self, directory: NodeDirectory, *, is_on_machine: bool, delivers: bool) -> None:
+    def __init__(self, directory: NodeDirectory, *, is_on_machine: bool) -> None:
         self.directory = directory
         # Whether it belongs to this machine, and not only to the same home directory.
         self.is_on_machine = is_on_machine
-        # Whether its durable messages are delivered for it. Those of a node that the user has named wait for that name.
-        self.delivers = delivers
         self.summary: JournalSummary | None = None
         self.summarized_version: Hashable = None
         # This process has merged the shared state of that run of the sibling.
@@ -139,23 +136,14 @@ class Siblings:
         await self.scan()
         found: dict[str, JournalSummary | None] = {}
         for name, sibling in self.absent.items():
-            if sibling.delivers and sibling.directory.journal_version is not None and not sibling.error:
-                found[name] = sibling.summary if sibling.directory.use is NameUse.FREE else None
+            if sibling.is_on_machine and sibling.directory.journal_version is not None and not sibling.error:
+                is_current = sibling.directory.use is NameUse.FREE and not self._must_read_journal(sibling)
+                found[name] = sibling.summary if is_current else None
         # The others are running. One without a journal is left out, because it may be too busy to answer.
         with suppress(KeystoreError):
             others = await in_thread(self._machine.scan, set(self.absent), whole_home=False)
             found |= {each.name: None for each in others if each.journal_version is not None}
-        return {name: summary for name, summary in found.items() if has_generated_name(name)}
-
-    async def summary_of(self, name: str) -> JournalSummary | None:
-        """See ``MachineJournals``."""
-        await self.scan()
-        sibling = self.absent.get(name)
-        if name in self.running or (sibling is not None and sibling.directory.use is not NameUse.FREE):
-            return None
-        if sibling is None or sibling.summary is None:
-            return JournalSummary([], [], {})
-        return sibling.summary
+        return {name: summary for name, summary in found.items() if may_share_inboxes(self._own, name)}
 
     async def inbox_index_of(self, name: str) -> IndexedAgents | None:
         return await in_thread(self._machine.inbox_index_of, name)
@@ -194,20 +182,26 @@ class Siblings:
                     await self._scan(skipped=set() if includes_running else set(self.running))
 
     async def _scan(self, skipped: set[str]) -> None:
-        found = await in_thread(
-            self._machine.scan, skipped, whole_home=self.includes_whole_home, also=self.needed_other_names
-        )
+        found = await in_thread(self._find_directories, skipped, set(self.needed_other_names))
         absent = {each.name: self._update(each) for each in found}
         unread = list(filter(self._must_read_journal, absent.values()))
-        named = [sibling for sibling in unread if not sibling.delivers]
-        has_many_named = len(named) > MAX_NAMED_JOURNALS
-        for sibling in unread:
-            if sibling.delivers or not has_many_named:
+        has_many = len(unread) > MAX_SCANNED_JOURNALS
+        if not has_many:
+            for sibling in unread:
                 await self._read_journal(sibling)
         self.absent = absent
         self.skipped = skipped
-        if has_many_named:
-            self._read_later(named)
+        if has_many:
+            self._read_later(unread)
+
+    def _find_directories(self, skipped: set[str], needed: set[str]) -> list[NodeDirectory]:
+        """Describe this machine's stopped nodes, and those of other machine names that are of use. Blocks."""
+        senders = set() if self._groups is None else set(self._machine.other_senders())
+        found = self._machine.scan(skipped, whole_home=self.includes_whole_home, also=needed | senders)
+        if self.includes_whole_home:
+            return found
+        only_senders = senders - needed
+        return [each for each in found if each.name not in only_senders or each.use is not NameUse.RUNNING]
 
     def _read_later(self, siblings: list[Sibling]) -> None:
         if self._groups is not None and self._groups.keepers.has_machine_groups.is_set():
@@ -226,9 +220,7 @@ class Siblings:
         name = directory.name
         sibling = self.absent.get(name)
         if sibling is None:
-            is_on_machine = self.is_on_machine(name)
-            delivers = is_on_machine and not directory.is_named_by_user
-            sibling = Sibling(directory, is_on_machine=is_on_machine, delivers=delivers)
+            sibling = Sibling(directory, is_on_machine=self.is_on_machine(name))
         sibling.directory = directory
         return sibling
 

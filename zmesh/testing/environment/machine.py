@@ -11,11 +11,11 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain, count
 from typing import Final
 
-from zmesh.base.model import has_generated_name, is_worker_node
 from zmesh.base.process.loop import Termination
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.messaging.durable.siblings.unsent import OutboxIndex
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.node.revival.revived_node import run_revived
 from zmesh.security.node_identities import NameUse
@@ -39,9 +39,10 @@ class SimulatedMachine:
         # The name of each revived node maps to the host whose process runs it.
         self.revived_by: dict[str, Host] = {}
         self.recalled: set[str] = set()
-        # The node that has merged each name's state, and the index of its inbox, with the incarnation they apply to.
+        # The node that has merged each name's state, and the indexes of its journal, each with its incarnation.
         self.marks: dict[str, tuple[int, str]] = {}
         self.inbox_indexes: dict[str, tuple[int, IndexedAgents]] = {}
+        self.outbox_indexes: dict[str, tuple[int, OutboxIndex]] = {}
         # The names whose state was read, and all revivals so far.
         self.merges: list[str] = []
         self.revivals: list[Revival] = []
@@ -155,15 +156,18 @@ class SimulatedMachineHome:
         return NodeDirectory(
             host.name,
             self._machine.use_of(host.name),
-            is_named_by_user=self.is_named_by_user(host.name),
             has_state=SimulatedShards(host).exists(),
             incarnation=host.incarnation,
             merged_by=merged_by if incarnation == host.incarnation else None,
             journal_version=host.run if SimulatedMessages(host).exists() else None,
         )
 
-    def is_named_by_user(self, name: str) -> bool:
-        return not (has_generated_name(name) or is_worker_node(name))
+    def other_senders(self) -> list[str]:
+        """Return nothing, because a simulated home has only one machine name."""
+        return []
+
+    def may_have_unsent(self, name: str) -> bool:
+        return SimulatedMessages(self._machine.hosts[name]).exists()
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         if self._machine.use_of(name) is not NameUse.FREE:
@@ -186,6 +190,13 @@ class SimulatedMachineHome:
 
     def save_inbox_index(self, agents: IndexedAgents) -> None:
         self._machine.inbox_indexes[self._host.name] = self._host.incarnation, agents
+
+    def outbox_index_of(self, name: str) -> OutboxIndex | None:
+        incarnation, index = self._machine.outbox_indexes.get(name, (0, None))
+        return index if incarnation == self._machine.hosts[name].incarnation else None
+
+    def save_outbox_index(self, index: OutboxIndex) -> None:
+        self._machine.outbox_indexes[self._host.name] = self._host.incarnation, index
 
     def identity_of(self, name: str) -> None:
         """Return nothing, because simulated nodes have no keys."""

@@ -149,6 +149,19 @@ class Disturbance:
 
 
 @dataclass
+class ScriptLog:
+    """The durable messages of the scripts. Each message's payload is its index in ``stored``."""
+
+    began_at: float = inf
+    # The node name under which each message was stored.
+    stored: list[str] = field(default_factory=list)
+    handled: list[int] = field(default_factory=list)
+
+    def undelivered(self) -> list[int]:
+        return [number for number in range(len(self.stored)) if number not in self.handled]
+
+
+@dataclass
 class History:
     # The time during which the programs were sending.
     traffic_began_at: float = inf
@@ -160,6 +173,7 @@ class History:
     probes: dict[tuple[str, int], list[Probe]] = field(default_factory=dict)
     warnings: list[LogLine] = field(default_factory=list)
     disturbance: Disturbance | None = None
+    scripts: ScriptLog = field(default_factory=ScriptLog)
 
     def is_disturbed(self, at: float) -> bool:
         if self.disturbance is None:

@@ -56,6 +56,7 @@ def check_all(history: History) -> Iterator[Violation]:
         check_loss_reports,
         check_repeats,
         check_order,
+        check_scripts,
         check_stale_commands,
         check_stores,
         check_warnings,
@@ -156,6 +157,17 @@ def _first_in_sequence(process: Process) -> Process:
     while process.predecessor is not None and not process.overlaps_predecessor:
         process = process.predecessor
     return process
+
+
+def check_scripts(history: History) -> Iterator[Violation]:
+    """The scripts' durable messages are all handled, in order, under whichever names the scripts have run."""
+    scripts = history.scripts
+    for number in scripts.undelivered():
+        yield Violation("is undelivered", "script", f"{number} from {scripts.stored[number]}")
+    for first, second in itertools.pairwise(dict.fromkeys(scripts.handled)):
+        if second < first:
+            detail = f"{second} from {scripts.stored[second]} came after {first} from {scripts.stored[first]}"
+            yield Violation("is reordered", "script", detail)
 
 
 def check_stale_commands(history: History) -> Iterator[Violation]:
@@ -325,6 +337,8 @@ def check_warnings(history: History) -> Iterator[Violation]:
 
 def _unusual_events(history: History) -> Iterator[float]:
     """Yield the times of what ends an ordinary day: a disturbance, a crash, a shared id, or a handler that is slow."""
+    # Scripts crash, and their messages wait for an absent receiver.
+    yield history.scripts.began_at
     if history.disturbance is not None:
         yield history.disturbance.began_at
     for process in history.processes:

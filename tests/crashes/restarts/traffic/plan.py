@@ -152,6 +152,29 @@ class Step:
 
 
 @dataclass(frozen=True)
+class Script:
+    """A short program that stores durable messages."""
+
+    name: str | None
+    messages: int
+    crashes: bool = False
+    # This many other programs run on its machine meanwhile.
+    neighbours: int = 0
+    has_receiver: bool = True
+
+
+@dataclass(frozen=True)
+class Scripts:
+    """The scripts that run one after another, when all other programs have stopped."""
+
+    kind: Kind
+    machine: str
+    receiving_machine: str
+    handler_s: float
+    runs: tuple[Script, ...]
+
+
+@dataclass(frozen=True)
 class Plan:
     seed: int
     programs: tuple[Program, ...]
@@ -164,6 +187,7 @@ class Plan:
     # The programs use QUORUM and STRONG keys.
     uses_stores: bool = True
     conditions: Conditions = LAN
+    scripts: Scripts | None = None
 
     @property
     def machines(self) -> list[str]:

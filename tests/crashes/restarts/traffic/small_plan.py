@@ -10,6 +10,7 @@ import random
 from dataclasses import replace
 
 from tests.crashes.restarts.traffic.plan import (
+    DURABLE,
     MACHINES,
     PUBLISHED,
     SERVER,
@@ -21,6 +22,8 @@ from tests.crashes.restarts.traffic.plan import (
     Plan,
     Program,
     Replacement,
+    Script,
+    Scripts,
     Step,
     Stop,
     Worker,
@@ -71,7 +74,24 @@ def draw_small_plan(seed: int, max_steps: int = STEPS) -> Plan:
         steps.append(Step({current: rng.uniform(0, 2)}, rng.choice(list(Stop)), 0.0, cut, replacement=replacement))
         current = successor
     conditions = rng.choice([LAN, DISTANT])
-    return Plan(seed, (*programs, first), load, tuple(steps), Stop.END, None, uses_stores=False, conditions=conditions)
+    plan = Plan(seed, (*programs, first), load, tuple(steps), Stop.END, None, uses_stores=False, conditions=conditions)
+    return replace(plan, scripts=_draw_scripts(rng)) if rng.random() < 0.4 else plan
+
+
+def _draw_scripts(rng: random.Random) -> Scripts:
+    kind = rng.choice(DURABLE)
+    names = [None, None, *(f"{WORKER_MACHINE}/script-{number}" for number in range(rng.choice([1, 4])))]
+    count = rng.randint(2, 6)
+    # A receiver of work starts only once, because a reassignment may reorder its messages.
+    has_receiver = [rng.random() < 0.4 for _ in range(count)]
+    if kind is not Kind.DURABLE_COMMAND:
+        has_receiver.sort()
+    runs = [
+        Script(rng.choice(names), rng.choice([1, 3, 10]), rng.random() < 0.25, rng.choice([0, 0, 1, 2]), is_running)
+        for is_running in has_receiver
+    ]
+    receiving_machine = rng.choice([SERVER_MACHINE, SERVER_MACHINE, WORKER_MACHINE])
+    return Scripts(kind, WORKER_MACHINE, receiving_machine, rng.choice([0.001, 0.05, 1.0]), tuple(runs))
 
 
 def _draw_worker(rng: random.Random, machine: str, partner: int) -> Program:

@@ -131,6 +131,15 @@ def test_a_plain_send_does_not_reach_the_next_process(restart, kind, expected):
     assert restart.violations() == expected
 
 
+@pytest.mark.parametrize(
+    ("handled", "expected"), [([0, 1, 0, 2], []), ([0, 2], ["is undelivered"]), ([0, 2, 1], ["is reordered"])]
+)
+def test_the_messages_of_scripts_all_arrive_in_order(restart, handled, expected):
+    restart.history.scripts.stored = ["lamp/2", "lamp/script", "lamp"]
+    restart.history.scripts.handled = handled
+    assert restart.violations() == expected
+
+
 def test_messages_keep_their_order_across_a_restart(restart):
     restart.send(Kind.READY, 10.1, restart.new, position=2)
     restart.send(Kind.READY, 10.2, restart.old, position=1)

@@ -16,6 +16,7 @@ from tests.crashes.restarts.traffic import invariants
 from tests.crashes.restarts.traffic.application import POLICY, Application
 from tests.crashes.restarts.traffic.history import RECONNECT_S, Disturbance, History, LogLine, Process
 from tests.crashes.restarts.traffic.plan import SERVER, Cut, Kind, Plan, Program, Replacement, Step, Stop
+from tests.crashes.restarts.traffic.scripts import ScriptTrial
 from zmesh import NetworkError
 from zmesh.base.interpreter.internals import running_loop
 from zmesh.testing import Host, Rule, Simulation, SimulationFailure, World, between, direct
@@ -69,6 +70,9 @@ class TrafficTrial:
 
         await self._wait_for_last_messages()
         await asyncio.gather(*(self._stop(each, plan.last_stop) for each in self._applications.values()))
+        if plan.scripts is not None:
+            self._log(f"scripts on {plan.scripts.machine}: {plan.scripts.kind}")
+            await ScriptTrial(plan.scripts, self._simulation, self._machines, self.history.scripts, self._log).run()
 
     async def _apply_policy(self, guest: str) -> None:
         self._log(f"a policy restricts {guest}")

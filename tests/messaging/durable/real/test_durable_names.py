@@ -1,18 +1,14 @@
-"""Durable messages of a node that was given no name, when the next process has another."""
+"""Durable messages of a stopped node, when the next process has another."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-import zmesh
+import pytest
+
 from tests.messaging.durable.real.test_durable_failures import journal_of
-from tests.support.real_meshes import Mesh, in_loop, node_of, until
+from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.base.sqlite.files import holds_messages
-from zmesh.testing import inspect_node
-
-
-def reported(network: zmesh.AgentNetwork) -> list[tuple[str, str]]:
-    return [(each.source, each.reason) for each in inspect_node(network).incidents if each.kind == "messages_elsewhere"]
 
 
 async def leave_a_message(home: Path, name: str) -> None:
@@ -21,29 +17,36 @@ async def leave_a_message(home: Path, name: str) -> None:
         await (await (await mesh.node(name)).register_agent(7)).send(9, b"x", durable=True)
 
 
+@pytest.mark.parametrize("ends_first", [False, True])
 @in_loop
-async def test_a_node_without_a_name_says_which_directories_hold_messages_of_others(home: Path) -> None:
-    await leave_a_message(home, "other")
+async def test_messages_of_a_script_with_a_machine_name_of_its_own_are_delivered(home: Path, ends_first: bool) -> None:
+    received = []
+    if ends_first:
+        await leave_a_message(home, "invoices")
     async with Mesh(home) as mesh:
-        await mesh.node("sent-all")
+        billing = await mesh.node("billing")
+        if not ends_first:
+            script = await mesh.node("invoices")
+            await script.send(9, b"x", durable=True)
+            await script.leave_network()
+        await billing.register_agent(9, handler=lambda message: received.append(message.sender_node))
+        await until(lambda: received == ["invoices"], "the message arrives")
+
+
+@in_loop
+async def test_runs_under_several_names_of_a_machine_arrive_in_order(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        machine = (await mesh.node(None)).node_id
+    for number, name in enumerate([f"{machine}/prices", f"{machine}/2", machine, f"{machine}/prices"]):
+        async with Mesh(home) as mesh:
+            await (await mesh.node(name)).send(9, b"%d" % number, durable=True)
+    received = []
+    async with Mesh(home) as mesh:
         network = await mesh.node(None)
-        await until(lambda: reported(network), "it is reported")
-        ((source, reason),) = reported(network)
-        assert source == "other"
-        assert str(journal_of(home, "other")) in reason
-        assert "--name other" in reason
-
-
-@in_loop
-async def test_one_with_a_name_does_not_nor_of_nodes_that_run(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        other = await mesh.node("other")
-        await (await other.register_agent(7)).send(9, b"x", durable=True)
-        unnamed = await mesh.node(None)
-        assert [name for name, _ in node_of(unnamed).home.idle_journals().items()] == []
-        assert reported(unnamed) == []
-    async with Mesh(home) as mesh:
-        assert reported(await mesh.node("named")) == []
+        await network.send(9, b"4", durable=True)
+        await network.register_agent(9, handler=lambda message: received.append(int(message.payload)))
+        await until(lambda: len(received) == 5, "all messages arrive")
+    assert received == [0, 1, 2, 3, 4]
 
 
 @in_loop

@@ -150,7 +150,7 @@ async def test_order_holds_when_sender_and_receiver_swap_names_twice(mesh):
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @unhurried
-async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_and_delay_no_others(mesh, end):
+async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_and_delay_no_other_machine(mesh, end):
     lamp = machine(mesh, "lamp")
     packer = Packer()
     await packer.register(await machine(mesh, "desk")(), work_s=5)
@@ -166,32 +166,11 @@ async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_an
         shop.host.kill()
         programs[run % 2] = await lamp()
         await asyncio.sleep(1)
-    other = await lamp()
+    other = await machine(mesh, "shed")()
     await other.call((await other.agent(3)).send, PACKER, b"99", durable=True)
     await mesh.until(lambda: 99 in packer.done, 7.0)
     packer.done.remove(99)
     await packer.expect(mesh, range(9), 60.0)
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize("seed", range(6))
-@unhurried
-async def test_sender_with_a_fixed_number_as_its_name_keeps_its_order_and_delivers_while_stopped(mesh, seed):
-    rng = random.Random(seed)
-    desk = machine(mesh, "desk")
-    others = []
-    for run in range(5):
-        others += [await desk() for _ in range(rng.randint(0, 2))]
-        script = await desk("desk/90")
-        await script.send(range(3 * run, 3 * run + 3))
-        await script.stop()
-        rng.shuffle(others)
-        for _ in range(rng.randint(0, len(others))):
-            await others.pop().stop()
-    await desk()
-    packer = Packer()
-    await packer.register(await machine(mesh, "shop")())
-    await packer.expect(mesh, range(15))
 
 
 @pytest.mark.parametrize("former_node", ["stopped", "running", "suspended"])
@@ -242,16 +221,17 @@ async def test_power_failure_during_a_move_loses_and_repeats_nothing(mesh, retur
     assert programs[returns_to].incidents("journal_failed") == []
 
 
+@pytest.mark.parametrize("former_name", [None, "desk/packer"])
+@pytest.mark.parametrize("is_former_running", [False, True])
 @unhurried
-async def test_messages_of_a_named_node_wait_for_that_name(mesh):
-    _, desk, first, second, packer = await stuck_packer(mesh, name="desk/packer")
+async def test_messages_follow_their_agent_between_fixed_names_too(mesh, former_name, is_former_running):
+    shop, desk, _, second, packer = await stuck_packer(mesh, name=former_name)
     await second.stop()
-    second = await desk("desk/packer")
-    agent = await packer.register(first)
-    await packer.expect(mesh, range(3))
-    await first.call(agent.close)
-    await packer.register(second)
-    await packer.expect(mesh, range(10))
+    if is_former_running:
+        await desk(former_name)
+    await shop.send([10])
+    await packer.register(await desk("desk/successor"))
+    await packer.expect(mesh, range(11))
 
 
 @pytest.mark.parametrize("is_stored_at_receiver", [False, True])

@@ -68,7 +68,7 @@ class KeptRecovery:
 
     async def finish(self, timeout_s: float) -> None:
         """Before this node leaves, wait briefly for the kept messages to be handled. New ones may wait behind them."""
-        await self._discover_receivers(timeout_s)
+        await self.discover_receivers(timeout_s)
         self._kept.find_lost(self._runtime.clock())
         self.start_due()
         await self._kept.wait_for_outcomes()
@@ -77,7 +77,7 @@ class KeptRecovery:
             await asyncio.wait(awaited, timeout=timeout_s)
             await self._kept.wait_for_outcomes()
 
-    async def _discover_receivers(self, timeout_s: float) -> None:
+    async def discover_receivers(self, timeout_s: float) -> None:
         """Wait until the agents with pending messages are discovered, for at most ``timeout_s``.
 
         Otherwise a short script could exit, on every run, before it knows where to send its messages.

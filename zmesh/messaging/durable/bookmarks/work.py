@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from zmesh.base.model import has_generated_name
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.locator import AgentLocator
@@ -17,13 +16,9 @@ from zmesh.messaging.runtime import NodeRuntime
 class WorkRecovery:
     """Fetches bookmarks for the work items whose *holder*, the node that had them, has stopped.
 
-    The holder's reports were lost if it has finished the work while the sender was stopped. Who knows of that work
-    depends on the holder:
-
-        its machine   its name    the sender asks
-        runs a node   generated   the holder itself, which ``WorkQueue`` has revived
-        runs a node   fixed       that node, which reads the holder's journal
-        is down       any         the trustees, whose bookmark may be from an earlier run of the holder
+    The holder's reports were lost if it has finished the work while the sender was stopped. If the holder's
+    machine runs a node, ``WorkQueue`` has the holder revived, and asks it. Otherwise this class asks the trustees,
+    whose bookmark may be from an earlier run of the holder.
     """
 
     def __init__(
@@ -39,26 +34,23 @@ class WorkRecovery:
     def start_due(self) -> None:
         while self._work.stopped_holders:
             sequence, holder = self._work.stopped_holders.popitem()
-            sibling = self._locator.reviver_of(holder)
-            if sibling is None:
+            if self._locator.reviver_of(holder) is None:
                 for node_id in (*self._exchange.trustees_of(holder), self._runtime.node_id):
-                    self._start(sequence, holder, node_id, is_final=False)
-            elif not has_generated_name(holder):
-                self._start(sequence, holder, sibling, is_final=True)
+                    self._start(sequence, holder, node_id)
 
     def close(self) -> None:
         for task in self._requests.values():
             task.cancel()
 
-    def _start(self, sequence: OutboxKey, holder: str, node_id: str, *, is_final: bool) -> None:
+    def _start(self, sequence: OutboxKey, holder: str, node_id: str) -> None:
         if (sequence, node_id) not in self._requests:
-            asking = self._ask(sequence, holder, node_id, is_final=is_final)
+            asking = self._ask(sequence, holder, node_id)
             self._requests[sequence, node_id] = self._runtime.tasks.spawn(asking)
 
-    async def _ask(self, sequence: OutboxKey, holder: str, node_id: str, *, is_final: bool) -> None:
+    async def _ask(self, sequence: OutboxKey, holder: str, node_id: str) -> None:
         try:
             with suppress(JournalError):  # The next check asks again.
                 for bookmark in await self._exchange.ask(node_id, holder, *sequence):
-                    self._work.receive_bookmark(sequence, bookmark, is_final=is_final)
+                    self._work.receive_bookmark(sequence, bookmark)
         finally:
             del self._requests[sequence, node_id]

@@ -6,5 +6,8 @@ A journal belongs to a node's name, but a program without a fixed name may get a
 - ``stopped``: decides when a stopped sibling must run briefly
 - ``moves``: an agent's received messages follow it to its new node
 - ``index``: a file that spares the siblings most questions to this node
+- ``unsent``: the messages that an ended program has left in an outbox
+- ``send_order``: newer messages of the machine wait for those
+- ``outbox_index``: a file that lists them while their journal is open
 - ``keys``: opens the messages that were sealed for an agent's former node
 """

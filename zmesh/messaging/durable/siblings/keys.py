@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zmesh.errors import Refused
-from zmesh.messaging.durable.siblings.stopped import MachineJournals
-from zmesh.messaging.routes.addresses import are_interchangeable
+from zmesh.messaging.durable.siblings.stopped import MachineJournals, may_share_inboxes
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.sealing import Sealer, sealed_readers
 
 
 class SiblingKeys:
-    """Uses only the keys of generated names, any of which this program could have got at its start."""
+    """Uses only the keys of this machine's nodes, which are in the same home directory and have the same rights."""
 
     def __init__(self, runtime: NodeRuntime, machine: MachineJournals | None) -> None:
         self._runtime = runtime
@@ -21,7 +20,7 @@ class SiblingKeys:
 
     def reader_of(self, sealed: bytes) -> str | None:
         """The sibling for which a payload is sealed, if any."""
-        return next((name for name in sealed_readers(sealed) if are_interchangeable(self._runtime.node_id, name)), None)
+        return next((name for name in sealed_readers(sealed) if may_share_inboxes(self._runtime.node_id, name)), None)
 
     async def open(self, sender: str, payloads: Iterable[bytes], purpose: str) -> list[bytes]:
         """Decrypt payloads that are sealed for this node or its siblings. Raises ``Refused``."""

@@ -1,4 +1,4 @@
-"""Moves an agent's durable messages to its new node, when the agent restarts under another generated node name.
+"""Moves an agent's durable messages to its new node, when the agent restarts on another node of its machine.
 
 Whole sequences move, with their numbers and producers. The new node therefore keeps their order, and detects duplicates
 exactly as the former node would have. The protocol is specified in docs/spec/07-durable.md, section 9.

@@ -8,12 +8,14 @@ from typing import Final, Protocol
 import msgspec
 
 from zmesh.base.bounded import BoundedTable
+from zmesh.base.model import is_store_node, is_worker_node
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target, target_of
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.codec import MovedSequence
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.security.crypto.certificates import Identity
+from zmesh.security.policy.enforcer import machine_of
 
 # A node that a peer has asked for is needed for this long after the last request, to answer that peer's questions.
 REQUESTED_S: Final = 4.0
@@ -23,14 +25,22 @@ MAX_REQUESTED: Final = 1000
 IndexedAgents = dict[int, list[MovedSequence] | None]
 
 
+def are_siblings(node_id: str, other: str) -> bool:
+    """Whether these are two different nodes of one machine."""
+    return node_id != other and machine_of(node_id) == machine_of(other)
+
+
+def may_share_inboxes(node_id: str, other: str) -> bool:
+    """Whether received messages can follow their agent between two nodes. Workers and store nodes fetch nothing."""
+    is_any_excluded = any(is_worker_node(name) or is_store_node(name) for name in (node_id, other))
+    return are_siblings(node_id, other) and not is_any_excluded
+
+
 class MachineJournals(Protocol):
     """The journals of the other nodes in this node's home directory."""
 
     async def journals(self) -> Mapping[str, JournalSummary | None]:
-        """Map each other node with a generated name and a journal to its summary, or to None while it is running."""
-
-    async def summary_of(self, name: str) -> JournalSummary | None:
-        """Summarize a node's journal, or return None while it runs. A missing or damaged one counts as empty."""
+        """Map each sibling that shares inboxes with this node to its summary, or to None while that is unknown."""
 
     async def inbox_index_of(self, name: str) -> IndexedAgents | None:
         """The ``InboxIndex`` of a running node, or None if its process has written none."""

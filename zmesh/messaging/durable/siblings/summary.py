@@ -10,12 +10,11 @@ from typing import NamedTuple
 
 from zmesh.base.sqlite.files import SETTINGS, connect, connect_to_read, with_suffix_added
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.siblings.unsent import Unsent, first_undamaged, read_unsent
 from zmesh.messaging.durable.storage.members import read_groups
 from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, SequenceNumbers, read_sequence_ends
-from zmesh.messaging.durable.storage.rows import MAX_NUMBER, NUMBER_BITS, StoredSpan, unpack_head
-from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
+from zmesh.messaging.durable.storage.rows import MAX_NUMBER, NUMBER_BITS, StoredSpan
 from zmesh.messaging.durable.tables import inbox_sequence
-from zmesh.messaging.protocol.durable.codec import Bookmark
 from zmesh.messaging.protocol.durable.effects import SequenceKey
 
 
@@ -31,6 +30,8 @@ class JournalSummary(NamedTuple):
     groups: tuple[bytes, ...] = ()
     # The agents that have messages in the inbox.
     agents_with_messages: frozenset[int] = frozenset()
+    # What later messages of the machine must wait for, if no receiver has stored anything of the outbox.
+    unsent: tuple[Unsent, ...] = ()
 
     @property
     def has_messages(self) -> bool:
@@ -38,13 +39,6 @@ class JournalSummary(NamedTuple):
 
     def ends_of(self, agent_id: int) -> dict[SequenceKey, SequenceEnd]:
         return self.received.get(agent_id, {})
-
-    def bookmark_of(self, node_id: str, sequence: SequenceKey) -> Bookmark:
-        """How far the journal's node has handled a sequence."""
-        end = self.ends_of(sequence.to_agent).get(sequence, SequenceEnd(0, []))
-        waiting = (span.first for span in self.inbox if (span.journal_id, span.to_agent, span.priority) == sequence)
-        ended = min(waiting, default=end.last + 1) - 1
-        return Bookmark(*sequence, node_id, end.last, ended, producer_id=ProducerHistory(end.producers).known_at(ended))
 
 
 def summarize_file(path: Path) -> JournalSummary:
@@ -84,24 +78,16 @@ def summarize(connection: sqlite3.Connection) -> JournalSummary:
     for packed, end in read_sequence_ends(connection, "inbox").items():
         key = SequenceKey(*inbox_sequence(packed))
         received.setdefault(key.to_agent, {})[key] = end
-    return JournalSummary(outbox, inbox, received, read_groups(connection), frozenset(span.to_agent for span in inbox))
+    agents = frozenset(span.to_agent for span in inbox)
+    return JournalSummary(outbox, inbox, received, read_groups(connection), agents, tuple(read_unsent(connection, {})))
 
 
 def _outer_spans(connection: sqlite3.Connection, table: str) -> Iterator[StoredSpan]:
     ascending = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row"  # noqa: S608  # only constants
     end = 0
-    while (oldest := _first_undamaged(connection.execute(ascending, (end, MAX_ROW)))) is not None:
+    while (oldest := first_undamaged(connection.execute(ascending, (end, MAX_ROW)))) is not None:
         yield oldest
         end = oldest.row | MAX_NUMBER
-        newest = _first_undamaged(connection.execute(f"{ascending} DESC", (oldest.row, end)))
+        newest = first_undamaged(connection.execute(f"{ascending} DESC", (oldest.row, end)))
         if newest is not None:
             yield newest
-
-
-def _first_undamaged(rows: sqlite3.Cursor) -> StoredSpan | None:
-    with closing(rows):
-        for row, head in rows:
-            span = unpack_head(row, head)
-            if span is not None:
-                return span
-    return None

@@ -36,6 +36,9 @@ QUANTUM_BYTES: Final = BATCH_BYTES // 8
 # Every eighth batch takes lower-priority messages first, so that they are not starved.
 LOW_PRIORITY_EVERY: Final = 8
 
+# Whether a span may be sent to the named node now.
+MaySend = Callable[[str, SentSpan], bool]
+
 
 class OutboxState(enum.Enum):
     """Whether a range of messages is waiting to be sent, awaits an acknowledgement, or needs no further sending."""
@@ -125,10 +128,19 @@ class OutboundSequence:
 class ReceivingNode:
     """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
-    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "unacked_bytes", "unacked_sequences")
+    __slots__ = (
+        "_batch_count",
+        "_last_assigned",
+        "_may_send",
+        "_queues",
+        "node_id",
+        "unacked_bytes",
+        "unacked_sequences",
+    )
 
-    def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
-        """``DurableSender.__init__`` explains ``last_assigned``."""
+    def __init__(self, node_id: str, last_assigned: Callable[[int, int], int], may_send: MaySend | None) -> None:
+        """``DurableSender.__init__`` explains ``last_assigned`` and ``may_send``."""
+        self._may_send = may_send
         self._last_assigned = last_assigned
         self.node_id = node_id
         # These sequences have spans that the node has not acknowledged yet.
@@ -190,10 +202,14 @@ class ReceivingNode:
                     exceeds_window = self.unacked_bytes and self.unacked_bytes + cost > WINDOW_BYTES
                     if spans or exceeds_window:
                         return
+                    if self._may_send is not None and not self._may_send(self.node_id, sequence.waiting[0].span):
+                        del queue[sequence]
+                        continue
                     room_bytes = cost
                 fair_share_bytes = room_bytes if len(queue) == 1 else max(cost, min(room_bytes, QUANTUM_BYTES))
-                room_bytes -= self._add_to_batch(sequence, fair_share_bytes, spans, afters)
-                if sequence.waiting:
+                used_bytes = self._add_to_batch(sequence, fair_share_bytes, spans, afters)
+                room_bytes -= used_bytes
+                if sequence.waiting and used_bytes:
                     queue.move_to_end(sequence)
                 else:
                     del queue[sequence]
@@ -214,12 +230,16 @@ class ReceivingNode:
                 continue
             if used + entry.cost > budget:
                 break
+            if self._may_send is not None and not self._may_send(self.node_id, entry.span):
+                break
             used += entry.cost
             entry.state = UNACKED
             unacked.append(waiting.popleft())
             spans.append(entry.span)
             afters.append(after)
             after = entry.span.last
+        if not used:
+            return 0
         sequence.last_node = self
         sequence.max_sent = max(sequence.max_sent, after)
         self.unacked_sequences[sequence] = None
@@ -250,6 +270,9 @@ class DurableSender:
         number to the receiver, which uses it to detect lost messages.
         """
         self._last_assigned = last_assigned
+        # The driver may set this before the first input. A span that it refuses waits, with the rest of its sequence,
+        # until the driver calls ``advance``.
+        self.may_send: MaySend | None = None
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
         self.stray_answers = 0
         self.sequences: dict[OutboxKey, OutboundSequence] = {}
@@ -316,7 +339,7 @@ class DurableSender:
                 continue
             node = self._nodes.get(location)
             if node is None:
-                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
+                node = self._nodes[location] = ReceivingNode(location, self._last_assigned, self.may_send)
             nodes[node] = None
             sequence.next_node = node
             if sequence.waiting:
@@ -534,6 +557,14 @@ class DurableSender:
         """Yield the unacknowledged spans for an agent and priority, in order."""
         if (sequence := self.sequences.get((to_agent, priority))) is not None:
             yield from (entry.span for entry in chain(sequence.unacked, sequence.waiting) if entry.state is not ENDED)
+
+    def expiries_after(self, to_agent: int, priority: int, number: int) -> Iterator[float | None]:
+        """Yield the expiry times of a sequence's waiting spans after a message number."""
+        for entry in reversed(self.sequences[to_agent, priority].waiting):
+            if entry.span.last <= number:
+                return
+            if entry.state is WAITING:
+                yield entry.expires_at
 
     def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
         """Return the highest message number that may have been sent to an agent at this priority.
