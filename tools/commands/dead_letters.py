@@ -226,7 +226,6 @@ async def show_in_node(context: CommandContext, node: str | None, everywhere: bo
 def show_on_disk(settings: ClientSettings, node: str | None, everywhere: bool, letter: int) -> list[Report] | None:
     """Read the journal if no node runs here. Only a node can apply a policy, so with one, this returns None."""
     from zmesh.node.files.dead_letters import sealed_error
-    from zmesh.security.auditing.log import AuditEvent, record_file_change
 
     keystore = keystore_of(settings.network_config())
     is_elsewhere = everywhere or (node is not None and node not in keystore.names())
@@ -242,7 +241,6 @@ def show_on_disk(settings: ClientSettings, node: str | None, everywhere: bool, l
             raise UsageError(f"the payload of dead letter {letter} is corrupt: purge it")
         if found.message.is_sealed:
             raise sealed_error(found)
-        record_file_change(journals[name], AuditEvent.DEAD_LETTER_READ)
         return _payload_reports(name, found, payload)
 
     return _with_journal(settings, name, show_stopped)
@@ -251,12 +249,11 @@ def show_on_disk(settings: ClientSettings, node: str | None, everywhere: bool, l
 async def _only_node_with_letters(context: CommandContext, *, everywhere: bool) -> str:
     """The one node of this machine, or of the mesh, that has dead letters."""
     from zmesh.node.network import node_of
-    from zmesh.security.policy.enforcer import machine_of
 
     results, _ = await node_of(context.network).letters.ask("count", "", [], context.timeout_s)
-    machine = machine_of(context.network.node_id)
+    machine, _, _ = context.network.node_id.partition("/")
     names = [each.node_id for each in results if each.count]
-    return _only_name([name for name in names if everywhere or machine_of(name) == machine])
+    return _only_name([name for name in names if everywhere or name == machine or name.startswith(f"{machine}/")])
 
 
 def _only_name(names: list[str]) -> str:

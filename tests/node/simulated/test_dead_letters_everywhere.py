@@ -117,14 +117,17 @@ async def test_list_is_complete_however_long_it_is(mesh):
 
 
 @directed
-async def test_node_that_is_still_working_is_not_given_up(mesh):
+async def test_node_that_is_still_working_is_not_given_up(mesh, monkeypatch):
     a, b = await with_letters(mesh, [1])
-    acting = node_of(b.network).letters._acting
-    await b.call(acting.acquire)
-    listing = asyncio.ensure_future(ask(a, "list"))
-    await asyncio.sleep(10)
-    await b.call(acting.release)
-    found, unreached = await listing
+    durable = node_of(b.network).durable
+    dead_letters = durable.dead_letters
+
+    async def slow_dead_letters():
+        await asyncio.sleep(10)
+        return await dead_letters()
+
+    monkeypatch.setattr(durable, "dead_letters", slow_dead_letters)
+    found, unreached = await ask(a, "list")
     assert (counts(found), unreached) == ({"b": 1}, {})
 
 

@@ -66,6 +66,10 @@ class StoredDeadLetters:
     def read(self, letter: int) -> tuple[DeadLetter, bytes] | None:
         """A dead letter and its payload as it is stored, or None if there is no such letter."""
         found: tuple[DeadLetter, bytes] | None = wait_for(partial(self.inbox.read_letter, letter))
+        if found is not None:
+            dead_letter, _ = found
+            if not dead_letter.message.is_sealed:
+                record_file_change(self._journal.path, AuditEvent.DEAD_LETTER_READ)
         return found
 
     def replay(self, letters: Iterable[int], to: int | None = None) -> int:

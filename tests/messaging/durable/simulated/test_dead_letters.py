@@ -9,6 +9,7 @@ import zmesh
 from tests.support.directed import DirectedNode, directed, ephemeral
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.letter_limit import LETTER_BYTES
+from zmesh.messaging.protocol.durable.codec import MAX_FAILED
 from zmesh.testing.environment.machine import SimulatedMachine
 
 unhurried = functools.partial(directed, longest_s=900.0)
@@ -86,6 +87,29 @@ async def test_more_than_ten_thousand_dead_letters_stay(mesh, is_ephemeral):
         node.host.kill()
         await asyncio.sleep(20)
         assert len(await letters_of(sender)) == count
+
+
+@pytest.mark.slow
+@unhurried
+async def test_container_that_leaves_with_more_dead_letters_than_a_bookmark_names_loses_none(mesh):
+    count = MAX_FAILED + 50
+    await mesh.node("trustee")
+    sender = await mesh.node("sender")
+    container = await ephemeral(mesh, durable_attempts=1)
+    unread = await container.agent(7)
+    await send(sender, 7, range(count))
+    await mesh.until(lambda: container.statistics.durable_kept == count, 30, "the container has all messages")
+    await sender.leave()
+    await container.call(unread.close)
+    await Worker(is_broken=True).install(container, 7)
+    await mesh.until(lambda: container.statistics.lost_dead_letter == count, 300, "all messages have failed")
+    await container.leave()
+
+    worker = Worker()
+    await worker.install(await ephemeral(mesh, "next"), 7)
+    await sender.start()
+    await mesh.until(lambda: worker.handled == list(range(MAX_FAILED, count)), 300, "the unnamed ones are sent again")
+    assert len(await letters_of(sender)) == MAX_FAILED
 
 
 @pytest.mark.parametrize(("size", "room"), [(1, 1), (1, 7), (5000, 3), (100_000, 2)])
