@@ -163,6 +163,31 @@ async def test_ids_survive_reassignment_to_another_worker(mesh):
 
 
 @directed
+async def test_ids_survive_a_backlog_and_are_found_there(mesh):
+    shop, desk = await pair(mesh)
+    receipts = await send(shop, WORK, ids_for(700))
+    await shop.start()
+    for each in (receipts[500].message_id, receipts[500].durable_id):
+        assert (await shop.call(shop.network.why, each)).state == "queued"
+    await (worker := Worker()).hire(desk)
+    await worker.hire(shop, agent_id=8)
+    await worker.expect(mesh, receipts)
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+@directed
+async def test_longest_ids_pass_nodes_with_a_small_message_limit(mesh, is_forwarded):
+    shop, desk = await pair(mesh, max_message_bytes=1024)
+    sender = await ephemeral(mesh, max_message_bytes=1024) if is_forwarded else shop
+    await desk.agent(WORKER, handler=(got := []).append)
+    messages = [zmesh.AgentMessage(2, WORKER, message_id=f"{number:0{MESSAGE_ID_BYTES}}") for number in range(5000)]
+    store = sender.network.send_message
+    receipts = await sender.call(lambda: asyncio.gather(*(store(each, durable=True) for each in messages)))
+    await mesh.until(lambda: len(got) == len(messages), 30)
+    assert both_ids(got) == both_ids(receipts)
+
+
+@directed
 async def test_ids_survive_a_takeover_without_the_sender(mesh):
     desk = await mesh.node("desk")
     shop = await mesh.node("shop")
