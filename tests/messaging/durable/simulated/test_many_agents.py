@@ -150,6 +150,7 @@ async def test_node_asks_about_at_most_128_agents_at_a_time(mesh):
     shop, receiver, former = await stuck_agents(mesh, agent_ids)
     former.host.pause()
     await register(receiver, agent_ids, get_stuck)
+    await shop.call(shop.network.registry.wait_for_agent, agent_ids[-1])
     with counting() as counts:
         sending = send(shop, agent_ids)
         await asyncio.sleep(1)
