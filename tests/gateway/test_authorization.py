@@ -54,6 +54,7 @@ HTTP = {
     "POST /v1/publish/{group:path}": ("publish to news", "news", "news?durable=true", "news?retain=true"),
     "POST /v1/clear_retained/{group:path}": ("publish to news", "news"),
     "GET /v1/listen/{group:path}": ("watch news", "news..."),
+    "GET /v1/backlogs": (ANY_TOKEN, ""),  # test_backlogs.py shows what it leaves out
     "GET /v1/topics": (ANY_TOKEN, ""),  # test_topic_page.py shows what it leaves out
     "GET /v1/tail": ("watch news", "?pattern=news..."),
     "GET /v1/state": (FILTERED, "", "?strong=true"),

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -35,7 +36,8 @@ from zmesh.tools.framework.output import (
 )
 
 if TYPE_CHECKING:
-    from zmesh import RouteInfo
+    from zmesh import CapabilityBacklog, RouteInfo
+    from zmesh.security import Unreached
 
 
 # -- nodes and agents --------------------------------------------------------------------------------------------------
@@ -165,7 +167,7 @@ def _route(node: NodeInfo) -> str:
 
 @network_command(
     "agents",
-    "list the agents of the mesh",
+    "list the agents of the mesh, and the durable messages that wait for each capability",
     Argument("--capability", "only agents with this capability (service name)", "NAME"),
     LIST_ALL,
     listed_as="agents",
@@ -181,9 +183,39 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
         reports = summarized(reports, listing.summary(), "agents")
     for report in reports:
         yield report
+    for report in await _backlog_reports(context, capability, every=every):
+        yield report
     if capability is not None and not found:
         warning = f"no agent has the capability {capability!r:.200}{context.did_you_mean(Capability(capability))}"
         yield Report("", [warning], beside_output=True, is_for_logs=True)
+
+
+BACKLOG_COLUMNS = ("CAPABILITY", "WAITING", "OLDEST", "WORKERS")
+# A sender that is blocked must not delay the list of agents for long.
+BACKLOG_TIMEOUT_S = 2.0
+
+
+async def _backlog_reports(context: CommandContext, capability: str | None, *, every: bool) -> list[Report]:
+    """A table of the backlogs, the longest first. In a shell's JSON, each is an event "backlog"."""
+    unreached: list[Unreached] = []
+    timeout_s = max(BACKLOG_TIMEOUT_S, context.network.config.effective_timings.least_wait_s)
+    backlogs = await context.network.registry.backlogs(capability, timeout_s, on_unreached=unreached.append)
+    backlogs.sort(key=lambda backlog: -backlog.messages)
+    reports = []
+    if backlogs:
+        rows = [BACKLOG_COLUMNS, *map(_backlog_row, backlogs)]
+        reports.append(Report("", ["", *(table(rows) if every else first_rows(rows))]))
+    if context.is_shell:
+        reports += [Report("backlog", fields=msgspec.to_builtins(backlog)) for backlog in backlogs]
+    if unreached:
+        warnings = [[f"! the waiting messages of {node.node_id} are not counted: {node.detail}"] for node in unreached]
+        reports.append(Report("", first_rows(warnings), beside_output=True, is_for_logs=True))
+    return reports
+
+
+def _backlog_row(backlog: CapabilityBacklog) -> list[str]:
+    oldest = timedelta(seconds=int(backlog.oldest_s))
+    return [backlog.capability, f"{backlog.messages:,}", str(oldest), str(backlog.workers or "none")]
 
 
 class _AgentListing:

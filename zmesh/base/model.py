@@ -356,6 +356,20 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
 
 
 @exported_from("zmesh")
+class CapabilityBacklog(msgspec.Struct, kw_only=True, frozen=True):
+    """The durable messages for a capability that no worker has finished yet, as listed by ``Registry.backlogs``."""
+
+    capability: str
+    """The capability's name."""
+    messages: int
+    """How many messages are waiting or being handled."""
+    oldest_s: float
+    """The time since the oldest of them was sent."""
+    workers: int
+    """How many active agents have the capability."""
+
+
+@exported_from("zmesh")
 class MissingNode(msgspec.Struct, kw_only=True, frozen=True):
     """A node that this one cannot reach, because the network between them is cut."""
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from zmesh import AgentNetwork, JobCounts, JobState
+from zmesh import AgentNetwork, CapabilityBacklog, JobCounts, JobState
 from zmesh.base.extras import install_advice
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import STORE_NODE, NodeStatus, now_ms
@@ -51,7 +51,7 @@ LOOP_TIMEOUT_S: Final = 5.0
 # If the Raft store does not answer within this time, the scrape omits the job counts.
 # The store node of the machine gets the same time to report its state.
 JOBS_TIMEOUT_S: Final = 2.0
-# Job metrics are exported for at most this many functions.
+# Job metrics are exported for at most this many functions, and backlogs for as many capabilities.
 MAX_FUNCTIONS: Final = 200
 # This maps a prefix of counter names to (metric name, label name, help text). For example, the counter
 # ``lost_too_large`` is exported as ``zmesh_messages_lost_total`` with the label ``cause="too_large"``.
@@ -102,15 +102,17 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 # A store node is a separate process that runs a machine's Raft replica. It has no gateway, so the machine's other nodes
 # export its state. This maps each network to the latest report that it has fetched from the store node.
 _store_reports: Final[WeakKeyDictionary[AgentNetwork, NodeActivity]] = WeakKeyDictionary()
+# This maps each network to the backlogs that it has collected for the latest scrape.
+_backlogs: Final[WeakKeyDictionary[AgentNetwork, list[CapabilityBacklog]]] = WeakKeyDictionary()
 
 
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
     """Return the mesh's job counts, or an empty list if the Raft store does not answer.
 
-    This also updates the other metrics that need a request: the size of the store, and the role and the problems of
-    the process that runs this machine's Raft replica for ``zmesh-node --agent``.
+    This also updates the other metrics that need a request: the backlogs of capabilities, the size of the store, and
+    the role and the problems of the process that runs this machine's Raft replica for ``zmesh-node --agent``.
     """
-    await _ask_store_node(network)
+    await asyncio.gather(_ask_store_node(network), _ask_senders(network))
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
             # The store's client remembers this measurement, and ``_store_usage`` reads it from there.
@@ -118,6 +120,15 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
             return await network.jobs.counts()
     except NetworkError, TimeoutError:
         return []
+
+
+async def _ask_senders(network: AgentNetwork) -> None:
+    try:
+        # Each sender has the shorter timeout. The longer one limits the queries of a large mesh, which take turns.
+        async with asyncio.timeout(JOBS_TIMEOUT_S):
+            _backlogs[network] = await network.registry.backlogs(timeout_s=JOBS_TIMEOUT_S / 2)
+    except NetworkError, TimeoutError:
+        _backlogs.pop(network, None)
 
 
 async def _ask_store_node(network: AgentNetwork) -> None:
@@ -236,6 +247,7 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         *_strong_store(statistics, store_report, base_labels),
         *_store_usage(network, base_labels),
         *_jobs(jobs, base_labels),
+        *_capabilities(_backlogs.get(network, []), base_labels),
         *_disk(network, base_labels),
     ]
 
@@ -340,6 +352,21 @@ def _jobs(counts: Sequence[JobCounts], base_labels: Mapping[str, str]) -> Iterat
         needing_worker = queue.queued - queue.delayed + queue.running + queue.asking
         without_worker.add_metric(values, needing_worker if lacks_worker else 0)
     yield from (jobs, workers, delayed, stuck, without_worker, size, limit)
+
+
+def _capabilities(backlogs: Sequence[CapabilityBacklog], base_labels: Mapping[str, str]) -> Iterator[Metric]:
+    """Yield the backlogs of the whole mesh. A capability without waiting messages has no series."""
+    labels = [*base_labels, "capability"]
+    messages = GaugeMetricFamily("zmesh_backlog_messages", "Unfinished durable messages.", labels=labels)
+    oldest = GaugeMetricFamily("zmesh_backlog_oldest_seconds", "Age of the oldest unfinished message.", labels=labels)
+    workers = GaugeMetricFamily("zmesh_backlog_workers", "Active agents with the capability.", labels=labels)
+    # If there are too many capabilities, keep those that have waited longest.
+    for backlog in sorted(backlogs, key=lambda backlog: -backlog.oldest_s)[:MAX_FUNCTIONS]:
+        values = [*base_labels.values(), backlog.capability]
+        messages.add_metric(values, backlog.messages)
+        oldest.add_metric(values, backlog.oldest_s)
+        workers.add_metric(values, backlog.workers)
+    yield from (messages, oldest, workers)
 
 
 def _audit(network: AgentNetwork, base_labels: Mapping[str, str]) -> Iterator[Metric]:

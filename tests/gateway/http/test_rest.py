@@ -116,6 +116,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
             ("send", "POST", "/v1/send/7?durable=true&until=handled", b"hi"),
             ("publish", "POST", "/v1/publish/lab.news?key=a", b"hi"),
             ("clear_retained", "POST", "/v1/clear_retained/lab.news?key=a", None),
+            ("backlogs", "GET", "/v1/backlogs", None),
             ("topics", "GET", "/v1/topics", None),
             ("put", "PUT", "/v1/state/rooms/hall", b"\xff"),
             ("put", "PUT", "/v1/state/door?strong=true", b"1234"),

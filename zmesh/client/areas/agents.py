@@ -9,7 +9,7 @@ import sys
 from collections.abc import AsyncGenerator, Generator
 from typing import Any
 
-from zmesh.base.model import AgentMessage, AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.model import AgentMessage, AgentNode, Capability, CapabilityBacklog, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.client.areas.registry_watch import watch_registry
 from zmesh.client.sender import RequestSender, iterate_blocking, plain_options, run_blocking
@@ -62,6 +62,12 @@ class AsyncRegistry:
         found: AgentNode | None = decode(await self._ask(Op.REGISTRY_AGENT, agent_id=agent_id), type=AgentNode | None)
         return found
 
+    async def backlogs(self, capability: str | None = None, timeout_s: float = 2.0) -> list[CapabilityBacklog]:
+        """Count the unfinished durable messages of each capability that has any, as ``Registry.backlogs`` does."""
+        check_timeout(timeout_s, is_optional=False)
+        found = await self._ask(Op.REGISTRY_BACKLOGS, capability=capability, timeout_s=float(timeout_s))
+        return decode(found, type=list[CapabilityBacklog])
+
     def watch(self) -> AsyncGenerator[RegistryEvent]:
         """Yield events that describe the current nodes and agents, and then one event for each change, in order.
 
@@ -105,6 +111,10 @@ class BlockingRegistry:
     def agent(self, agent_id: int) -> AgentNode | None:
         """Return the agent with this id, or None if it is not known."""
         return run_blocking(self._registry.agent(agent_id))
+
+    def backlogs(self, capability: str | None = None, timeout_s: float = 2.0) -> list[CapabilityBacklog]:
+        """Count the unfinished durable messages of each capability that has any, as ``Registry.backlogs`` does."""
+        return run_blocking(self._registry.backlogs(capability, timeout_s))
 
     def watch(self) -> Generator[RegistryEvent]:
         """Yield events that describe the current nodes and agents, and then one event for each change, in order.

@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from zmesh import (
     AgentMessage,
+    CapabilityBacklog,
     Explanation,
     FunctionHistory,
     Holder,
@@ -141,6 +142,15 @@ async def function_history(request: Request, params: HistoryParams) -> Response:
         if may_see:
             shown.append(history)
     return json_response(shown)
+
+
+@operation("GET", "/v1/backlogs", NoParams, list[CapabilityBacklog])
+async def backlogs(request: Request, _: NoParams) -> Response:
+    """The unfinished durable messages of each capability that you may ask, and the age of the oldest."""
+    caller = caller_of(request)
+    found = await gateway_of(request).network.registry.backlogs()
+    is_operator = caller.may(Act.ADMINISTER, "the mesh")
+    return json_response([backlog for backlog in found if is_operator or caller.may(ASK, backlog.capability)])
 
 
 @operation("GET", "/v1/losses", CountParams, list[Loss])

@@ -2,6 +2,7 @@
 
 import { sparkline } from "./charts.js";
 import { $, byIndex, write, writeFacts, writeOrHide } from "./elements.js";
+import { read } from "./gateway.js";
 import { STATE_NAMES, agentLink, agentName, compareNames, explanationsOf, groupBy, problemsOn, sum } from "./mesh.js";
 import { href, nodeHref } from "./routes.js";
 import {
@@ -9,6 +10,7 @@ import {
   amount,
   badge,
   bytes,
+  duration,
   fill,
   known,
   links,
@@ -201,7 +203,21 @@ export function fillAgents(table, agents, empty) {
   fill(table, sorted.slice(0, MAX_ROWS), ({ info }) => `${info.agent_id} ${info.node_id}`, AGENT_COLUMNS, empty);
 }
 
+const BACKLOG_COLUMNS = [
+  text(({ capability }) => capability),
+  text(({ messages }) => amount(messages)),
+  text(({ oldest_s: oldestS }) => duration(1000 * oldestS)),
+  badge(({ workers }) => (workers ? [null, amount(workers)] : ["troubled", "none"])),
+];
+
 export const agentList = {
+  async load({ filters }) {
+    const backlogs = (await read("v1/backlogs")).filter(({ capability }) => matches(filters.q, capability));
+    const rows = backlogs.toSorted((one, other) => other.messages - one.messages).slice(0, MAX_ROWS);
+    $("backlogs").hidden = !rows.length;
+    fill($("backlogs").querySelector("table"), rows, ({ capability }) => capability, BACKLOG_COLUMNS, "");
+  },
+
   update(mesh, { filters }) {
     const found = mesh.agents.filter(({ info }) =>
       matches(filters.q, ...info.capabilities, info.agent_id, info.node_id),

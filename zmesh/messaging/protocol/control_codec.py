@@ -611,6 +611,30 @@ class GroupsReport(QueryReply, frozen=True, tag=39):
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
 
 
+# A report has at most this many entries of ``StoredWork``, so that it always fits into one record.
+WORK_PER_PART: Final = 8
+
+
+class AskStoredWork(NodeQuery, frozen=True, tag=56):
+    """Asks how much durable work for each capability the receiver and the stopped nodes of its machine store."""
+
+
+class StoredWork(msgspec.Struct, array_like=True, gc=False):
+    """The unfinished messages for one capability in the journal of the node ``sender``."""
+
+    sender: WireNodeName
+    capability: Annotated[str, Meta(min_length=1, max_length=256)]
+    messages: WireNumber
+    oldest_ms: WireNumber
+
+
+class StoredWorkReport(QueryReply, frozen=True, tag=57):
+    """One part of the answer to ``AskStoredWork``."""
+
+    work: Annotated[list[StoredWork], Meta(max_length=WORK_PER_PART)]
+    is_last: bool
+
+
 # The numbers of this many dead letters fit into one record.
 MAX_LETTERS: Final = 1000
 

@@ -98,6 +98,8 @@ class AgentOperations:
             return node.registry.nodes(arguments.status)
         if op is Op.REGISTRY_AGENTS:
             return node.registry.agents(arguments.capability, arguments.status, arguments.node_id)
+        if op is Op.REGISTRY_BACKLOGS:
+            return await node.registry.backlogs(arguments.capability, arguments.timeout_s)
         return None if arguments.agent_id is None else node.registry.agent(arguments.agent_id)
 
     async def _wait(self, arguments: _Arguments) -> AgentNode | None:

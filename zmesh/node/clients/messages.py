@@ -117,6 +117,7 @@ class Op(enum.StrEnum):
     REGISTRY_NODES = "registry.nodes", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_AGENTS = "registry.agents", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_AGENT = "registry.agent", OpRules("agents", ResendRule.ALWAYS)
+    REGISTRY_BACKLOGS = "registry.backlogs", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_WAIT = "registry.wait", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_WATCH = "registry.watch", OpRules("agents", ResendRule.ALWAYS, MAX_WINDOW_ITEMS, waits=True)
     SEND = "send", OpRules("agents", ResendRule.NEVER, needs_worker=True)

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, parse_listen
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import TIMER_STEP_S
+from zmesh.messaging.durable.groups.capability_listing import CapabilityListing
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.siblings.unsent import OutboxIndex, held_back_among
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.revival.first_reads import FirstReads
@@ -77,7 +79,9 @@ class Reviver:
         weak: WeakStore,
         durable: DurableMessages,
         groups: GroupDirectory,
+        listing: CapabilityListing,
     ) -> None:
+        self._listing = listing
         self._machine = machine
         self._config = config
         self._local_address = local_address
@@ -199,6 +203,20 @@ class Reviver:
         for name, run in self._runs.items():
             self._steer(run, absent.get(name), must_make_room=is_any_waiting)
         self._problems.update(self._clock(), absent, self.is_reserved)
+        self._listing.set_stopped(self._current_summaries())
+
+    def _current_summaries(self) -> dict[str, JournalSummary]:
+        """The stopped nodes' journals with outgoing messages. A node that another one revives is left to that one."""
+        found = {}
+        for name, sibling in self._siblings.absent.items():
+            summary = None
+            if name in self._runs:
+                summary = self._runs[name].revival.summary or sibling.summary
+            elif sibling.directory.use is NameUse.FREE:
+                summary = sibling.summary
+            if summary is not None and summary.outbox:
+                found[name] = summary
+        return found
 
     def _has_deliverable_messages(self, sibling: Sibling, revival: Revival | None = None) -> bool:
         name = sibling.directory.name

@@ -9,5 +9,6 @@ group that the directory lists, whether or not the group has a running member.
 - ``quorum``: whether a node sees enough of the mesh to know all groups
 - ``backlogs``: events that wait on their publisher's disk until a member of their queue group has room
 - ``held``: a publisher that is cut off keeps its events for the groups that it cannot know yet
+- ``capability_listing``: the backlogs of capabilities, which are collected in the same way as those of groups.
 - ``listing``: the groups with their backlogs, for ``zmesh topics`` and ``zmesh doctor``
 """
