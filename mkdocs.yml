@@ -87,6 +87,7 @@ nav:
           - guides/named-machines.md
           - guides/publish-subscribe.md
           - guides/durable-messages.md
+          - guides/work-queue.md
           - guides/locks.md
           - guides/virtual-actors.md
           - guides/choosing-a-pattern.md

@@ -257,6 +257,14 @@ def is_builtin_echo(agent_id: int, node_id: str) -> bool:
     return agent_id == derived_agent_id(node_id, ECHO)
 
 
+def describe_large_payload(size: int, limit: str, max_bytes: int) -> str:
+    """The text of ``MessageTooLarge`` for a payload of ``size`` bytes. ``limit`` is the name of ``max_bytes``."""
+    return (
+        f"the payload has {size} bytes, but {limit} is {max_bytes}: send a name instead, and stream the content "
+        '(see "Pass a large file" in docs/guides/work-queue.md)'
+    )
+
+
 def caller_ids(node_id: str) -> range:
     """Return the possible ids of a node's *caller*, the agent that sends its calls and events. They have 12 digits."""
     first = derived_agent_id(node_id, "caller") * 10**6

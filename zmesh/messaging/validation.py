@@ -27,6 +27,7 @@ from zmesh.base.model import (
     MessagePriority,
     MessageType,
     Overflow,
+    describe_large_payload,
     is_agent_id,
     is_number,
 )
@@ -252,7 +253,7 @@ def checked_payload(payload: object, max_bytes: int, limit: str = "max_message_b
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: {remedy}")
         payload = bytes(payload)
     if len(payload) > max_bytes:
-        raise MessageTooLarge(f"the payload has {len(payload)} bytes, but {limit} is {max_bytes}")
+        raise MessageTooLarge(describe_large_payload(len(payload), limit, max_bytes))
     return payload
 
 

@@ -122,7 +122,7 @@ async def test_64_mib_is_the_most_that_a_message_holds(home: Path) -> None:
 async def test_a_limit_of_ones_own_counts(home: Path) -> None:
     async with Mesh(home) as mesh:
         seven, nine = await agents(*await mesh.pair(max_message_bytes=100))
-        with pytest.raises(zmesh.MessageTooLarge, match="101 bytes, but max_message_bytes is 100"):
+        with pytest.raises(zmesh.MessageTooLarge, match=r"101 bytes, but max_message_bytes is 100: .*work-queue"):
             await seven.send(9, bytes(101))
         await seven.send(9, bytes(100))
         assert [len(message.payload) for message in await read(nine, 1)] == [100]
