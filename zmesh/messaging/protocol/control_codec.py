@@ -613,6 +613,7 @@ class GroupsReport(QueryReply, frozen=True, tag=39):
 
 # A report has at most this many entries of ``StoredWork``, so that it always fits into one record.
 WORK_PER_PART: Final = 8
+MAX_CAPABILITY_CHARS: Final = 256
 
 
 class AskStoredWork(NodeQuery, frozen=True, tag=56):
@@ -623,7 +624,7 @@ class StoredWork(msgspec.Struct, array_like=True, gc=False):
     """The unfinished messages for one capability in the journal of the node ``sender``."""
 
     sender: WireNodeName
-    capability: Annotated[str, Meta(min_length=1, max_length=256)]
+    capability: Annotated[str, Meta(max_length=MAX_CAPABILITY_CHARS)]
     messages: WireNumber
     oldest_ms: WireNumber
 

@@ -24,7 +24,13 @@ from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control_codec import WORK_PER_PART, AskStoredWork, StoredWork, StoredWorkReport
+from zmesh.messaging.protocol.control_codec import (
+    MAX_CAPABILITY_CHARS,
+    WORK_PER_PART,
+    AskStoredWork,
+    StoredWork,
+    StoredWorkReport,
+)
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import ANYTHING, Act
@@ -186,7 +192,8 @@ def _capability_of(encoded: str) -> str | None:
     with suppress(msgspec.DecodeError):  # Messages to an id have no target.
         target = decode_target(encoded)
         if isinstance(target, Capability):
-            return target.name
+            # No agent can have a longer name, but a sender can use one by mistake.
+            return target.name[:MAX_CAPABILITY_CHARS]
     return None
 
 
