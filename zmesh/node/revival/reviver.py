@@ -206,7 +206,7 @@ class Reviver:
         self._listing.set_stopped(self._current_summaries())
 
     def _current_summaries(self) -> dict[str, JournalSummary]:
-        """The stopped nodes' journals with outgoing messages. A node that another one revives is left to that one."""
+        """The stopped nodes' journals with work items. A node that another one revives is left to that one."""
         found = {}
         for name, sibling in self._siblings.absent.items():
             summary = None
@@ -214,7 +214,7 @@ class Reviver:
                 summary = self._runs[name].revival.summary or sibling.summary
             elif sibling.directory.use is NameUse.FREE:
                 summary = sibling.summary
-            if summary is not None and summary.outbox:
+            if summary is not None and summary.work:
                 found[name] = summary
         return found
 

@@ -1,12 +1,14 @@
 """``Registry.backlogs`` counts the durable work for each capability, wherever its senders store it."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
 import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.siblings import summary
 from zmesh.testing.environment.machine import SimulatedMachine
 
 POLICY = b"""
@@ -61,7 +63,11 @@ async def test_backlogs_add_up_the_running_senders_until_the_work_is_finished(me
     assert embed.oldest_s == pytest.approx(mesh.now - began, abs=0.5)
 
     may_finish = await observer.call(asyncio.Event)
-    await observer.agent(9, ["embed"], handler=lambda _message: may_finish.wait())
+
+    async def embed_one(_message):
+        await may_finish.wait()
+
+    await observer.agent(9, ["embed"], handler=embed_one)
     await asyncio.sleep(2.0)
     assert await counts(observer) == {"embed": (count + 2, 1), "index": (3, 0)}
     await observer.call(may_finish.set)
@@ -76,10 +82,12 @@ async def test_stopped_sender_counts_once_while_its_machine_runs(mesh, name, is_
     for _ in range(2):
         await DirectedNode(mesh, "").start_on(desk)
     observer = await DirectedNode(mesh, "").start_on(SimulatedMachine(mesh, "observer"))
-    for total in (40, 80):
+    total = 0
+    for batch in (10, 75, 1):
         script = await DirectedNode(mesh, "").start_on(desk, name)
         for _ in range(4):
-            await send(script, "embed", 10)
+            await send(script, "embed", batch)
+        total += 4 * batch
         await expect(observer, {"embed": (total, 0)})
         if not is_killed:
             await script.leave()
@@ -96,7 +104,10 @@ async def test_only_nodes_with_work_are_asked_and_silent_ones_are_named(mesh):
     await send(sender, "x" * 300, 1)
     await expect(observer, {"x" * 256: (1, 0)})
     assert [record.node_id for record in observer.network.registry.records_up() if record.stores_work] == ["sender"]
-    assert node_of(observer.network).plane.links.get("idle") is None
+    with mesh.paused("idle"):
+        began = mesh.now
+        assert await counts(observer)
+        assert mesh.now - began < 0.1
     unreached = []
     with mesh.paused("sender"):
         assert await observer.call(observer.network.registry.backlogs, None, 0.2, on_unreached=unreached.append) == []
@@ -114,3 +125,20 @@ async def test_policy_hides_the_backlogs_of_other_capabilities(mesh):
     await expect(user, {"embed": (1, 0)})
     await expect(worker, {"index": (1, 0)})
     assert len(await counts(sender)) == 3
+
+
+@directed
+async def test_counting_a_stopped_senders_backlog_reads_few_of_its_rows(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    observer = await DirectedNode(mesh, "").start_on(desk)
+    for _ in range(2):
+        script = await DirectedNode(mesh, "").start_on(desk)
+        await send(script, "embed", 4000)
+        await script.leave()
+        script.host.kill()
+    # The spy only counts, and the real function still runs.
+    with mock.patch.object(summary, "unpack_head", wraps=summary.unpack_head) as read_row:
+        work = node_of(observer.network).home.machine.summarize_journal(script.name).work
+    assert sum(count for _, count, _ in work) == 8000
+    assert read_row.call_count < 100
+    await expect(observer, {"embed": (8000, 0)})

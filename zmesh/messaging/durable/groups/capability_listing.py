@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Final
 
-import msgspec
-
-from zmesh.base.model import Capability, CapabilityBacklog, NodeStatus
+from zmesh.base.model import CapabilityBacklog, NodeStatus
 from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.errors import NetworkError
-from zmesh.messaging.durable.locator import decode_target
 from zmesh.messaging.durable.service import DurableMessages
-from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.messaging.durable.siblings.summary import JournalSummary, capability_of
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
@@ -72,7 +68,7 @@ class CapabilityListing:
 
     def set_stopped(self, journals: Mapping[str, JournalSummary]) -> None:
         self._stopped = journals
-        if any(span.target for summary in journals.values() for span in summary.outbox):
+        if any(summary.work for summary in journals.values()):
             self._announce_once()
 
     def _check_outbox(self, _now: float, _late_s: float) -> None:
@@ -89,7 +85,7 @@ class CapabilityListing:
         if self._durable.outbox is not None:
             yield from _by_capability(self._runtime.node_id, self._durable.outbox.unfinished())
         for name, summary in self._stopped.items():
-            yield from _by_capability(name, _work_in(summary))
+            yield from _by_capability(name, summary.work)
 
     def _handle_request(self, reply_to: Outbox, request: AskStoredWork) -> None:
         found = [work for work in self._stored_work() if self._may_see(reply_to.origin.node_id, work.capability)]
@@ -179,34 +175,11 @@ def _by_capability(sender: str, counts: Iterable[tuple[str, int, int]]) -> Itera
     """Add up (encoded target, messages, time of the oldest in ms) for each capability, and leave queue groups out."""
     totals: dict[str, StoredWork] = {}
     for encoded, messages, oldest_ms in counts:
-        name = _capability_of(encoded)
-        if name is None or not messages:
+        # No agent can have a longer name, but a sender can use one by mistake.
+        name = (capability_of(encoded) or "")[:MAX_CAPABILITY_CHARS]
+        if not (name and messages):
             continue
         total = totals.setdefault(name, StoredWork(sender, name, 0, oldest_ms))
         total.messages += messages
         total.oldest_ms = min(total.oldest_ms, oldest_ms)
     return totals.values()
-
-
-def _capability_of(encoded: str) -> str | None:
-    with suppress(msgspec.DecodeError):  # Messages to an id have no target.
-        target = decode_target(encoded)
-        if isinstance(target, Capability):
-            # No agent can have a longer name, but a sender can use one by mistake.
-            return target.name[:MAX_CAPABILITY_CHARS]
-    return None
-
-
-def _work_in(summary: JournalSummary) -> Iterator[tuple[str, int, int]]:
-    """Count a stopped node's work from the two ends of each sequence, so that a long backlog need not be read.
-
-    The count is approximate for a sequence that has gaps, or that mixes several destinations.
-    """
-    for _, ends in groupby(summary.outbox, key=lambda span: (span.to_agent, span.priority)):
-        spans = list(ends)
-        oldest = spans[0]
-        newest = spans[-1]
-        if _capability_of(oldest.target) == _capability_of(newest.target):
-            yield oldest.target, 1 + newest.last - oldest.first, oldest.timestamp_ms
-        else:
-            yield from ((span.target, len(span.senders), span.timestamp_ms) for span in spans)

@@ -1,21 +1,29 @@
-"""``JournalSummary``: what waits in a journal. Reading it takes a few lookups per sequence, whatever the backlog."""
+"""``JournalSummary``: what waits in a journal. Reading it takes a few lookups, however long the backlog is."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
+
+from zmesh.base.model import Capability
 from zmesh.base.sqlite.files import SETTINGS, connect, connect_to_read, with_suffix_added
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.locator import decode_target
 from zmesh.messaging.durable.siblings.unsent import Unsent, first_undamaged, read_unsent
 from zmesh.messaging.durable.storage.members import read_groups
 from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, SequenceNumbers, read_sequence_ends
-from zmesh.messaging.durable.storage.rows import MAX_NUMBER, NUMBER_BITS, StoredSpan
+from zmesh.messaging.durable.storage.rows import MAX_NUMBER, NUMBER_BITS, StoredSpan, unpack_head
 from zmesh.messaging.durable.tables import inbox_sequence
 from zmesh.messaging.protocol.durable.effects import SequenceKey
+
+# A run of up to this many messages is counted row by row.
+EXACT_COUNT_MESSAGES: Final = 128
 
 
 class JournalSummary(NamedTuple):
@@ -32,6 +40,8 @@ class JournalSummary(NamedTuple):
     agents_with_messages: frozenset[int] = frozenset()
     # What later messages of the machine must wait for, if no receiver has stored anything of the outbox.
     unsent: tuple[Unsent, ...] = ()
+    # The outbox's work items for capabilities, as (encoded target, messages, time of the oldest in ms).
+    work: tuple[tuple[str, int, int], ...] = ()
 
     @property
     def has_messages(self) -> bool:
@@ -63,6 +73,7 @@ def summarize_file(path: Path) -> JournalSummary:
 
 def summarize(connection: sqlite3.Connection) -> JournalSummary:
     outbox = list(_outer_spans(connection, "outbox"))
+    work = tuple(_count_work(connection, outbox))
     for span in outbox:
         # A row of the outbox has its target where a row of the inbox has its sender's node.
         span.target = span.from_node
@@ -79,7 +90,51 @@ def summarize(connection: sqlite3.Connection) -> JournalSummary:
         key = SequenceKey(*inbox_sequence(packed))
         received.setdefault(key.to_agent, {})[key] = end
     agents = frozenset(span.to_agent for span in inbox)
-    return JournalSummary(outbox, inbox, received, read_groups(connection), agents, tuple(read_unsent(connection, {})))
+    unsent = tuple(read_unsent(connection, {}))
+    return JournalSummary(outbox, inbox, received, read_groups(connection), agents, unsent, work)
+
+
+def _count_work(connection: sqlite3.Connection, ends: list[StoredSpan]) -> Iterator[tuple[str, int, int]]:
+    """Count the outbox's work items for capabilities. The spans still have their target in ``from_node``."""
+    for _, found in groupby(ends, key=lambda span: span.row >> NUMBER_BITS):
+        spans = list(found)
+        if any(capability_of(span.from_node) for span in spans):
+            for span, count in _runs(connection, spans[0], spans[-1]):
+                if capability_of(span.from_node):
+                    yield span.from_node, count, span.timestamp_ms
+
+
+def _runs(connection: sqlite3.Connection, oldest: StoredSpan, newest: StoredSpan) -> Iterator[tuple[StoredSpan, int]]:
+    """Split the rows from ``oldest`` to ``newest`` into runs of similar messages, as (first span, number of messages).
+
+    One process numbers a sequence without gaps, but the next one skips ahead. A binary search finds those places, so
+    the cost depends on the number of restarts. A long run is assumed to have the destination that both its ends have.
+    """
+    select = "SELECT row, head FROM outbox WHERE row >= ? AND row <= ? ORDER BY row"
+    count = 1 + newest.last - oldest.first
+    has_one_destination = capability_of(oldest.from_node) == capability_of(newest.from_node)
+    if count <= EXACT_COUNT_MESSAGES or oldest.row == newest.row:
+        for row, head in connection.execute(select, (oldest.row, newest.row)).fetchall():
+            span = unpack_head(row, head)
+            if span is not None:
+                yield span, 1 + span.last - span.first
+    elif has_one_destination and oldest.producer_id == newest.producer_id:
+        yield oldest, count
+    else:
+        middle = (oldest.row + newest.row) // 2
+        before = first_undamaged(connection.execute(f"{select} DESC", (oldest.row, middle))) or oldest
+        after = first_undamaged(connection.execute(select, (middle + 1, newest.row))) or newest
+        yield from _runs(connection, oldest, before)
+        yield from _runs(connection, after, newest)
+
+
+def capability_of(encoded: str) -> str | None:
+    """The name of the capability that an encoded target names, or None for a queue and for messages to an id."""
+    with suppress(msgspec.DecodeError):
+        target = decode_target(encoded)
+        if isinstance(target, Capability):
+            return target.name
+    return None
 
 
 def _outer_spans(connection: sqlite3.Connection, table: str) -> Iterator[StoredSpan]:
