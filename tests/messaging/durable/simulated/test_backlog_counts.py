@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.outbox.sender import FRONT_SPANS
 from zmesh.messaging.durable.siblings import summary
 from zmesh.testing.environment.machine import SimulatedMachine
 
@@ -94,6 +95,9 @@ async def test_stopped_sender_counts_once_while_its_machine_runs(mesh, name, is_
         script.host.kill()
         await asyncio.sleep(8.0)
         assert await counts(observer) == {"embed": (total, 0)}
+    # The work is delivered either by a revival, or by the script's next run.
+    if name is not None:
+        await DirectedNode(mesh, "").start_on(desk, name)
     await observer.agent(9, ["embed"], handler=lambda _message: None)
     await expect(observer, {})
 
@@ -142,3 +146,30 @@ async def test_counting_a_stopped_senders_backlog_reads_few_of_its_rows(mesh):
     assert sum(count for _, count, _ in work) == 8000
     assert read_row.call_count < 100
     await expect(observer, {"embed": (8000, 0)})
+
+
+@directed
+async def test_counting_a_busy_workers_backlog_visits_few_spans_and_finds_reassigned_work(mesh):
+    sender, lost, busy = [await mesh.node(name) for name in ("sender", "lost", "busy")]
+
+    async def hang(_message):
+        await asyncio.sleep(1000)
+
+    await lost.agent(8, ["embed"], handler=hang)
+    await sender.call(sender.network.registry.wait_for_agent, 8)
+    began = mesh.now
+    await send(sender, "embed", 3)
+    await asyncio.sleep(3.0)
+    await busy.agent(9, ["embed"], handler=hang)
+    await sender.call(sender.network.registry.wait_for_agent, 9)
+    for _ in range(4 * FRONT_SPANS):
+        await send(sender, "embed", 1)
+    mesh.kill("lost")
+    await asyncio.sleep(20.0)
+
+    queue = node_of(sender.network).durable.outbox.work_queue
+    with mock.patch.object(queue, "unfinished_parts", wraps=queue.unfinished_parts) as visit:
+        (backlog,) = await sender.call(sender.network.registry.backlogs)
+    assert backlog.messages == 3 + 4 * FRONT_SPANS
+    assert backlog.oldest_s == pytest.approx(mesh.now - began, abs=0.5)
+    assert visit.call_count <= FRONT_SPANS

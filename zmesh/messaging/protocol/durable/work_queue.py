@@ -28,6 +28,18 @@ MAX_PREFETCH: Final = 4096
 UNLIMITED_PREFETCH: Final = 1 << 62
 
 
+class WorkTotals:
+    """Sums up the spans of one agent, priority and target, so that a report need not visit them all."""
+
+    __slots__ = ("last_sent_ms", "messages", "older_spans")
+
+    def __init__(self) -> None:
+        self.messages = 0
+        self.last_sent_ms = 0
+        # These spans were sent before the span that is ahead of them, as happens when work is reassigned.
+        self.older_spans: dict[SentSpan, None] = {}
+
+
 class WorkBacklog:
     """The unfinished work items of each agent, from their submission until they have ended.
 
@@ -44,6 +56,7 @@ class WorkBacklog:
         self._concurrency_of = concurrency_of
         # Maps (agent, priority, target) to its committed spans, and each span to its number of unfinished messages.
         self.spans: dict[tuple[int, int, str], dict[SentSpan, int]] = {}
+        self.totals: dict[tuple[int, int, str], WorkTotals] = {}  # It has the keys of ``spans``.
         self.assigned = AssignedWork()  # The agents' nodes have stored these spans too.
         self.unfinished: Counter[int] = Counter()  # Sums each agent's counts in ``spans``.
         self.finished: Counter[int] = Counter()  # Counts those that have ended since ``update_prefetch``.
@@ -64,21 +77,39 @@ class WorkBacklog:
     def unreserve(self, agent_id: int, count: int) -> None:
         _subtract(self._reserved_items, agent_id, count)
 
-    def add(self, span: SentSpan, target: str) -> None:
-        self.spans.setdefault((span.to_agent, span.priority, target), {})[span] = span.length
-        self.unfinished[span.to_agent] += span.length
+    def add(self, span: SentSpan, target: str, sent_ms: int = 0) -> None:
+        key = span.to_agent, span.priority, target
+        length = span.length
+        totals = self.totals.get(key)
+        if totals is None:
+            totals = self.totals[key] = WorkTotals()
+            self.spans[key] = {}
+        self.spans[key][span] = length
+        self.unfinished[span.to_agent] += length
+        totals.messages += length
+        if sent_ms < totals.last_sent_ms:
+            totals.older_spans[span] = None
+        totals.last_sent_ms = sent_ms
 
     def set_unfinished(self, span: SentSpan, target: str, count: int) -> None:
         """Record that only ``count`` messages of a span are left, but at least one."""
         spans = self.spans[span.to_agent, span.priority, target]
         self.unfinished[span.to_agent] -= spans[span] - count
+        self.totals[span.to_agent, span.priority, target].messages -= spans[span] - count
         spans[span] = count
 
     def remove(self, span: SentSpan, target: str) -> None:
-        spans = self.spans[span.to_agent, span.priority, target]
-        _subtract(self.unfinished, span.to_agent, spans.pop(span))
-        if not spans:
-            del self.spans[span.to_agent, span.priority, target]
+        key = span.to_agent, span.priority, target
+        spans = self.spans[key]
+        count = spans.pop(span)
+        _subtract(self.unfinished, span.to_agent, count)
+        if spans:
+            totals = self.totals[key]
+            totals.messages -= count
+            totals.older_spans.pop(span, None)
+        else:
+            del self.spans[key]
+            del self.totals[key]
 
     def spans_of(self, to_agent: int, priority: int, last: int = MAX_MESSAGE_NUMBER) -> list[SentSpan]:
         """The spans of one sequence for all targets, without those that begin after ``last``, if that is given."""
