@@ -112,6 +112,8 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
     This also updates the other metrics that need a request: the backlogs of capabilities, the size of the store, and
     the role and the problems of the process that runs this machine's Raft replica for ``zmesh-node --agent``.
     """
+    if not network.is_joined:
+        return []
     await asyncio.gather(_ask_store_node(network), _ask_senders(network))
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):

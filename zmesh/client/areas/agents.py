@@ -6,7 +6,7 @@ A client is *attached* to a running node, which acts for it. ``RequestSender`` c
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from typing import Any
 
 from zmesh.base.model import AgentMessage, AgentNode, Capability, CapabilityBacklog, NodeInfo, NodeStatus, check_timeout
@@ -24,6 +24,7 @@ from zmesh.messaging.validation import (
 )
 from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.registry.events import RegistryEvent
+from zmesh.security.propagation import Unreached
 
 
 @exported_from("zmesh")
@@ -62,11 +63,21 @@ class AsyncRegistry:
         found: AgentNode | None = decode(await self._ask(Op.REGISTRY_AGENT, agent_id=agent_id), type=AgentNode | None)
         return found
 
-    async def backlogs(self, capability: str | None = None, timeout_s: float = 2.0) -> list[CapabilityBacklog]:
+    async def backlogs(
+        self,
+        capability: str | None = None,
+        timeout_s: float = 2.0,
+        *,
+        on_unreached: Callable[[Unreached], object] | None = None,
+    ) -> list[CapabilityBacklog]:
         """Count the unfinished durable messages of each capability that has any, as ``Registry.backlogs`` does."""
         check_timeout(timeout_s, is_optional=False)
-        found = await self._ask(Op.REGISTRY_BACKLOGS, capability=capability, timeout_s=float(timeout_s))
-        return decode(found, type=list[CapabilityBacklog])
+        answer = await self._ask(Op.REGISTRY_BACKLOGS, capability=capability, timeout_s=float(timeout_s))
+        found, unreached = decode(answer, type=tuple[list[CapabilityBacklog], list[Unreached]])
+        if on_unreached is not None:
+            for node in unreached:
+                on_unreached(node)
+        return found
 
     def watch(self) -> AsyncGenerator[RegistryEvent]:
         """Yield events that describe the current nodes and agents, and then one event for each change, in order.
@@ -112,9 +123,15 @@ class BlockingRegistry:
         """Return the agent with this id, or None if it is not known."""
         return run_blocking(self._registry.agent(agent_id))
 
-    def backlogs(self, capability: str | None = None, timeout_s: float = 2.0) -> list[CapabilityBacklog]:
+    def backlogs(
+        self,
+        capability: str | None = None,
+        timeout_s: float = 2.0,
+        *,
+        on_unreached: Callable[[Unreached], object] | None = None,
+    ) -> list[CapabilityBacklog]:
         """Count the unfinished durable messages of each capability that has any, as ``Registry.backlogs`` does."""
-        return run_blocking(self._registry.backlogs(capability, timeout_s))
+        return run_blocking(self._registry.backlogs(capability, timeout_s, on_unreached=on_unreached))
 
     def watch(self) -> Generator[RegistryEvent]:
         """Yield events that describe the current nodes and agents, and then one event for each change, in order.

@@ -14,6 +14,7 @@ from zmesh.node.clients.messages import Op, Request, encode
 from zmesh.node.messenger import LocalMessages
 from zmesh.node_interface import NodeReference
 from zmesh.registry.events import RegistrySnapshot, RegistryUpdate
+from zmesh.security.propagation import Unreached
 
 
 class _Arguments(msgspec.Struct):
@@ -99,7 +100,11 @@ class AgentOperations:
         if op is Op.REGISTRY_AGENTS:
             return node.registry.agents(arguments.capability, arguments.status, arguments.node_id)
         if op is Op.REGISTRY_BACKLOGS:
-            return await node.registry.backlogs(arguments.capability, arguments.timeout_s)
+            unreached: list[Unreached] = []
+            found = await node.registry.backlogs(
+                arguments.capability, arguments.timeout_s, on_unreached=unreached.append
+            )
+            return found, unreached
         return None if arguments.agent_id is None else node.registry.agent(arguments.agent_id)
 
     async def _wait(self, arguments: _Arguments) -> AgentNode | None:
