@@ -199,6 +199,7 @@ async def _backlog_reports(context: CommandContext, capability: str | None, *, e
     """A table of the backlogs, the longest first. In a shell's JSON, each is an event "backlog"."""
     unreached: list[Unreached] = []
     timeout_s = max(BACKLOG_TIMEOUT_S, context.network.config.effective_timings.least_wait_s)
+    timeout_s = min(timeout_s, context.timeout_s)
     backlogs = await context.network.registry.backlogs(capability, timeout_s, on_unreached=unreached.append)
     backlogs.sort(key=lambda backlog: -backlog.messages)
     reports = []

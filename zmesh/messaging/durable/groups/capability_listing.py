@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Final
@@ -110,7 +111,10 @@ class CapabilityListing:
 
     async def collect(self, timeout_s: float) -> tuple[list[CapabilityBacklog], list[Unreached]]:
         """Return the backlogs in the order of their names, and the nodes that have not answered."""
-        await self._initial_sync.wait_until_complete()
+        # A node that has just started does not know the senders yet.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._initial_sync.wait_until_complete()
         table = self._registry.table
         others = [
             record.node_id
