@@ -225,7 +225,7 @@ async def show_in_node(context: CommandContext, node: str | None, everywhere: bo
 )
 def show_on_disk(settings: ClientSettings, node: str | None, everywhere: bool, letter: int) -> list[Report] | None:
     """Read the journal if no node runs here. Only a node can apply a policy, so with one, this returns None."""
-    from zmesh.node.files.dead_letters import sealed_error
+    from zmesh.messaging.durable.stopped_node import sealed_error
 
     keystore = keystore_of(settings.network_config())
     is_elsewhere = everywhere or (node is not None and node not in keystore.names())

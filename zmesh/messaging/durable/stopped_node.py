@@ -19,7 +19,7 @@ from typing import Self
 from zmesh.base.model import MessageState, message_sources
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
-from zmesh.errors import JournalError
+from zmesh.errors import JournalError, UsageError
 from zmesh.messaging.durable.given_ids import stored_durable_ids
 from zmesh.messaging.durable.outbox.sender import new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
@@ -200,6 +200,13 @@ def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
     """Describe a message in the inbox, which no handler has finished yet."""
     progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
     return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
+
+
+def sealed_error(letter: DeadLetter) -> UsageError:
+    return UsageError(
+        f"dead letter {letter.letter} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it: "
+        "replay it to that agent"
+    )
 
 
 def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:

@@ -22,7 +22,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.sqlite.files import may_have_rows
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.service import DurableMessages
-from zmesh.messaging.durable.stopped_node import StoredDeadLetters
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters, sealed_error
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
@@ -224,9 +224,8 @@ class MeshDeadLetters:
         return results
 
     def _act_without_revival(self, name: str, path: Path, request: AskDeadLetters) -> JournalResult:
-        # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
-        if not may_have_rows(path, "dead_letters"):
-            return _result_without_letters(name, request)
+        if request.action == "count" and not may_have_rows(path, "dead_letters"):
+            return JournalResult(name)  # The doctor does not interrupt a revival for nothing.
         machine = self._home.machine
         with nullcontext() if machine is None else machine.without_revival(name):
             return _act_on_stopped_journal(name, path, request)
@@ -255,13 +254,6 @@ class MeshDeadLetters:
         numbers = _selected_numbers(letters, request)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)
         return _change_result(own, await act(numbers), selected_count=len(numbers))
-
-
-def sealed_error(letter: DeadLetter) -> UsageError:
-    return UsageError(
-        f"dead letter {letter.letter} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it: "
-        "replay it to that agent"
-    )
 
 
 async def _send_keepalives(reply_to: Outbox, request_id: int) -> None:
@@ -324,6 +316,9 @@ def _failures_among(results: list[JournalResult]) -> list[Unreached]:
 
 def _act_on_stopped_journal(node_id: str, path: Path, request: AskDeadLetters) -> JournalResult:
     """Like ``_act_on_own_journal``, for a stopped node. Blocks."""
+    # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
+    if not may_have_rows(path, "dead_letters"):
+        return _result_without_letters(node_id, request)
     with StoredDeadLetters(path) as stored:
         if request.action == "show":
             return _payload_result(node_id, stored.read(request.letters[0]))
