@@ -57,7 +57,6 @@ from zmesh.messaging.durable.storage.rows import (
     part_of,
 )
 from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
-from zmesh.messaging.protocol.frames import SEALED
 
 SCANNED_ROWS: Final = 1024
 
@@ -237,7 +236,8 @@ class InboxEntry(NamedTuple):
 
     @property
     def is_sealed(self) -> bool:
-        return self.message_type >= SEALED
+        # Sealed messages have an offset added to their type.
+        return self.message_type >= len(MessageType)
 
 
 @exported_from("zmesh")

@@ -11,7 +11,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.storage.message_table import MessageJournal
 from zmesh.messaging.durable.storage.reassigned import MAX_SEQUENCES, NumberRange, ReassignedTable
-from zmesh.messaging.protocol.control_codec import AskReassigned, ReassignedReport
+from zmesh.messaging.protocol.control_codec import MAX_REASSIGNED_RANGES, AskReassigned, ReassignedReport
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -32,7 +32,7 @@ class ReassignmentLog:
         self._locator = locator
         self._acks = acks
         self._journal_id = journal.journal_id
-        self._table = ReassignedTable(journal)
+        self._table = ReassignedTable(journal, MAX_REASSIGNED_RANGES)
         self._askers: BoundedTable[OutboxKey, dict[str, None]] = BoundedTable(MAX_SEQUENCES)
         # These nodes have lost work while they were silent. If they have stopped meanwhile, they cannot ask.
         self._silent_nodes: BoundedTable[str, None] = BoundedTable(MAX_SILENT_NODES)

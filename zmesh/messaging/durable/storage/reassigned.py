@@ -16,8 +16,6 @@ from msgspec import msgpack
 
 from zmesh.base.sqlite.journal import Done
 from zmesh.messaging.durable.storage.message_table import MessageJournal
-from zmesh.messaging.protocol.control_codec import MAX_REASSIGNED_RANGES
-from zmesh.messaging.protocol.durable.effects import OutboxKey
 
 # Beyond this many sequences, those with the oldest changes are forgotten. Their stale dead letters then stay.
 MAX_SEQUENCES: Final = 10_000
@@ -35,16 +33,20 @@ _ranges_decoder: Final = msgpack.Decoder(list[NumberRange])
 class ReassignedTable:
     """Methods return at once, and the journal calls ``done`` after the commit."""
 
-    def __init__(self, journal: MessageJournal) -> None:
+    def __init__(self, journal: MessageJournal, max_ranges: int) -> None:
+        """Each sequence (agent, priority) keeps its ``max_ranges`` highest ranges."""
+        self._max_ranges = max_ranges
         self._journal = journal
 
-    def add(self, sequence: OutboxKey, ranges: list[NumberRange], wall_ms: int, done: Done[list[NumberRange]]) -> None:
+    def add(
+        self, sequence: tuple[int, int], ranges: list[NumberRange], wall_ms: int, done: Done[list[NumberRange]]
+    ) -> None:
         """Record that these messages were reassigned. ``done`` gets all ranges of the sequence."""
         name = _name_of(sequence)
 
         def write(connection: sqlite3.Connection) -> list[NumberRange]:
             earlier = _read(name, connection)
-            latest = _merged([*earlier, *ranges])[-MAX_REASSIGNED_RANGES:]
+            latest = _merged([*earlier, *ranges])[-self._max_ranges :]
             value = max(0, wall_ms).to_bytes(_TIME_BYTES) + msgpack.encode(latest)
             connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", (name, value, _checksum(name, value)))
             if not earlier:
@@ -53,11 +55,11 @@ class ReassignedTable:
 
         self._journal.submit(write, done)
 
-    def read(self, sequence: OutboxKey, done: Done[list[NumberRange]]) -> None:
+    def read(self, sequence: tuple[int, int], done: Done[list[NumberRange]]) -> None:
         self._journal.submit(partial(_read, _name_of(sequence)), done)
 
 
-def _name_of(sequence: OutboxKey) -> str:
+def _name_of(sequence: tuple[int, int]) -> str:
     to_agent, priority = sequence
     return f"reassigned:{to_agent}:{priority}"
 
