@@ -11,6 +11,7 @@ import pytest
 
 import zmesh
 from tests.client.apis import EVERY_KIND
+from tests.tools.programs import soon
 
 
 class Timestamp(datetime):
@@ -138,6 +139,22 @@ def test_a_cancelled_job_is_retried_and_raises_its_own_exception(api, node):
     ):
         with pytest.raises(zmesh.UsageError):
             mistake()
+
+
+@pytest.mark.parametrize("api_kind", EVERY_KIND)
+def test_cancelling_reaches_the_children_unless_the_caller_says_otherwise(api, node):
+    @zmesh.function(durable=True)
+    async def parent(context: zmesh.Context) -> None:
+        await context.network.remote(divide).spawn(1)
+        await context.input("Done?")
+
+    node.serve(parent)
+    for options, state in ({}, "cancelled"), ({"children": False}, "queued"):
+        for is_bulk in False, True:
+            job = api.remote(parent).spawn()
+            soon(lambda job=job: job.status().question, "the job has not asked")
+            assert api.jobs.cancel_all("parent", **options) if is_bulk else job.cancel(**options)
+            assert [child.state for child in job.children()] == [state]
 
 
 @pytest.mark.parametrize("api_kind", ["blocking"])

@@ -153,6 +153,7 @@ async def test_a_program_calls_streams_and_spawns(front):
     assert await program.ask("zmesh.result", {"id": "first"}) == {"value": "Hello, Bo"}
     await program.ask("zmesh.spawn", job | {"id": "later", "delay_s": 3600})
     assert await program.ask("zmesh.cancel", {"id": "later"}) is True
+    assert await program.ask("zmesh.cancel", {"id": "later", "children": False}) is False
     assert (await program.ask("zmesh.status", {"id": "later"}))["state"] == "cancelled"
 
 
