@@ -195,7 +195,7 @@ async def test_children_that_the_cleanup_spawns_still_run(mesh, is_running):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("delay_ms", [20, 0, 1, 2, 3, 5, 8, 13, 50, 110])
+@pytest.mark.parametrize("delay_ms", [1, 0, 2, 3, 5, 8, 13, 20, 50, 110])
 @simulated
 async def test_a_spawn_that_races_with_the_cancellation_does_not_count_as_cleanup(mesh, delay_ms):
     async def spawn_forever(context):
