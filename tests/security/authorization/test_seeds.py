@@ -26,6 +26,10 @@ def test_an_event_returns_to_a_slow_member_if_its_substitute_is_forbidden_or_die
     assert main(["--seed", "3326"]) == 0
 
 
+def test_a_subscriber_that_is_allowed_again_catches_up_with_a_publisher_that_started_meanwhile():
+    assert main(["--seed", "3121"]) == 0
+
+
 @pytest.mark.ablation
 def test_a_role_that_allows_everything_without_a_policy_is_found(monkeypatch, capsys):
     monkeypatch.setattr(AccessControl, "allows_roles", lambda *_: True)

@@ -243,6 +243,33 @@ async def test_what_a_policy_pauses_is_a_problem_until_it_continues_or_ends_and_
     await soon(lambda: not paused())
 
 
+@pytest.mark.parametrize("pattern", ["news.today", "news.*"])
+@pytest.mark.parametrize("delay_s", [0.0, 0.05, 0.15, 1.0])
+@simulated
+async def test_a_subscriber_that_is_allowed_again_gets_only_the_new_events_of_a_new_publisher(mesh, pattern, delay_s):
+    hub, phone = await pair(mesh)
+    heard = []
+    await (await phone.register_agent(7, handler=lambda message: heard.append(message.payload))).join_group(pattern)
+    strict = HUB + b'[everyone]\nmay.publish-to = ["news.>"]\n'
+    await hub.apply_policy(strict)
+    publisher = await mesh.node("desk")
+    chair = await publisher.register_agent(1)
+    await (await hub.register_agent(2, handler=lambda message: None)).join_group(pattern)
+    await asyncio.sleep(3.3)
+    # The publisher still holds this event for the hub when the policy changes.
+    await chair.publish("news.today", b"secret")
+
+    applied = asyncio.Event()
+    publisher.on_policy_change(applied.set)
+    applying = asyncio.create_task(hub.apply_policy(strict + b'may.watch = ["news.>"]\n'))
+    await applied.wait()
+    await asyncio.sleep(delay_s)
+    await chair.publish("news.today", b"new")
+    await applying
+    await asyncio.sleep(5.0)
+    assert heard == [b"new"]
+
+
 @simulated
 async def test_forbidden_work_is_offered_ever_more_rarely_and_again_as_soon_as_it_is_allowed(mesh):
     hub, phone = await pair(mesh)
