@@ -254,17 +254,22 @@ async def test_a_subscriber_that_is_allowed_again_gets_only_the_new_events_of_a_
     await hub.apply_policy(strict)
     publisher = await mesh.node("desk")
     chair = await publisher.register_agent(1)
-    await (await hub.register_agent(2, handler=lambda message: None)).join_group(pattern)
+    lamp = await mesh.node("lamp")
+    await hub.apply_policy(strict + b'[lamps]\nnodes = ["lamp"]\nmay.watch = ["news.>"]\n')
+    await (await lamp.register_agent(2, handler=lambda message: None)).join_group(pattern)
     await asyncio.sleep(3.3)
-    # The publisher still holds this event for the hub when the policy changes.
-    await chair.publish("news.today", b"secret")
 
-    applied = asyncio.Event()
-    publisher.on_policy_change(applied.set)
-    applying = asyncio.create_task(hub.apply_policy(strict + b'may.watch = ["news.>"]\n'))
-    await applied.wait()
-    await asyncio.sleep(delay_s)
-    await chair.publish("news.today", b"new")
+    # The publisher still holds the first event for the lamp when the policy changes.
+    with mesh.simulation.partition("lamp"):
+        await chair.publish("news.today", b"secret")
+        await asyncio.sleep(0.01)
+        applied = asyncio.Event()
+        publisher.on_policy_change(applied.set)
+        applying = asyncio.create_task(hub.apply_policy(OPEN + b'[everyone]\nmay.do = "everything"\n'))
+        await applied.wait()
+        await asyncio.sleep(delay_s)
+        await chair.publish("news.today", b"new")
+        await asyncio.sleep(1.0)
     await applying
     await asyncio.sleep(5.0)
     assert heard == [b"new"]
