@@ -22,6 +22,10 @@ def test_a_new_policy_refuses_the_waiting_messages_of_a_node_that_is_not_listed_
     assert main(["--seed", "3017"]) == 0
 
 
+def test_messages_for_an_id_are_reported_although_other_work_waits_before_them():
+    assert main(["--seed", "3277"]) == 0
+
+
 def test_an_event_returns_to_a_slow_member_if_its_substitute_is_forbidden_or_dies():
     assert main(["--seed", "3326"]) == 0
 

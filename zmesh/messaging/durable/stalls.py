@@ -115,7 +115,7 @@ class AbsentAgentReporter:
                     waiting.setdefault(span.to_agent, []).append(span)
         # ``senders`` has one entry per message.
         return {
-            agent: WaitingSample(spans[:MAX_NAMED], sum(len(span.senders) - span.ended_out_of_order for span in spans))
+            agent: WaitingSample(_sample_of(spans), sum(len(span.senders) - span.ended_out_of_order for span in spans))
             for agent, spans in waiting.items()
         }
 
@@ -199,6 +199,12 @@ class StuckAgentReporter:
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
 
+def _sample_of(spans: list[StoredSpan]) -> list[StoredSpan]:
+    """Return the first few spans, and one that is addressed to the agent's id, because no other agent can take that."""
+    for_id = (span for span in spans[MAX_NAMED:] if not span.address)
+    return [*spans[:MAX_NAMED], *islice(for_id, 1)]
+
+
 def _source(agent: int, span: StoredSpan) -> str:
     """Return the source of a problem. An address is described by name, because its ``waiting_id`` is only a hash."""
     return _describe_receiver(agent, span.address) if agent == waiting_id(span.address) else str(agent)
@@ -209,7 +215,7 @@ def _explain(agent: int, spans: list[StoredSpan], count: int, state: str) -> str
     if count > MAX_NAMED:
         ids.append("...")
     addresses = dict.fromkeys(span.address for span in spans)
-    remedy = " or ".join(_describe_receiver(agent, address) for address in islice(addresses, MAX_NAMED))
+    remedy = " or ".join(_describe_receiver(agent, address) for address in addresses)
     receiver = f"agent {agent}"
     if agent == waiting_id(spans[0].address):
         receiver = "their queue group" if is_queue(spans[0].target) else "their receiver"
