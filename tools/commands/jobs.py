@@ -636,6 +636,8 @@ async def cancel(
     was_open = await job.cancel(children=not no_children)
     state = (await job.status()).state.value
     line = f"cancelled job {job.id!r}" if was_open else f"job {job.id!r} had already finished: it is {state}"
+    if not (was_open or no_children or state == "done"):
+        line += ", and none of its descendants is left running"
     yield Report(
         "job_cancelled", [line], {"function": job.function, "id": job.id, "was_open": was_open, "state": state}
     )

@@ -139,7 +139,8 @@ class BaseRemote(FunctionProxy, RemoteFunction):
 
     def _as_step(self, job: JobInvocation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Awaitable[Any]:
         try:
-            return job.step(Step(self, args, kwargs))
+            # A preview outlasts the job's history, and the result may be a secret that nobody has asked to record.
+            return job.step(Step(self, args, kwargs, has_preview=False))
         except UsageError:
             # The arguments cannot be serialized. Prefer the error of an ordinary call, which names the parameter.
             if self._signature is not None:

@@ -88,6 +88,7 @@ class Step:
         retry_policy: RetryPolicy = NO_RETRIES,
         *,
         is_wrapped: bool = False,
+        has_preview: bool = True,
     ) -> None:
         while type(work) is partial:
             args = (*work.args, *args)
@@ -108,6 +109,7 @@ class Step:
         # A replay uses a recorded result only if this many of the ``checksums`` agree. ``MAX_PATHS`` means all.
         self.strict_checksum_count = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
+        self.has_preview = has_preview  # The job's list of steps shows the beginning of the result.
         self._is_remote = isinstance(work, RemoteFunction)
         # ``remember_arguments`` sets the first two fields, and ``copy_changed_arguments`` derives the third from them.
         self._is_in_use: Callable[[object], bool]

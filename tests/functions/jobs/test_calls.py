@@ -93,6 +93,19 @@ async def test_a_call_outside_any_step_is_made_once_however_the_job_resumes(rig,
 
 
 @on_rig
+async def test_a_finished_job_keeps_a_preview_only_of_the_calls_that_it_has_made_steps_itself(rig):
+    bank = Bank()
+
+    async def call(context):
+        charge = context.network.remote(bank.charge)
+        return await charge(25), await context.step(charge, 25)
+
+    await start(rig, call, bank.charge)
+    await rig.finish()
+    assert [step.result for step in await rig.do("steps") if step.kind == "step"] == ["", "2"]
+
+
+@on_rig
 async def test_a_call_of_an_actor_is_made_once(rig):
     async def call(context):
         return [await context.network.remote(Account.add, key=key)(25) for key in "aab"]

@@ -79,6 +79,7 @@ class StepOperation(Work):
     def __init__(self, invocation: Invocation, step: Step, scope: Scope) -> None:
         self.title = step.name
         self.label = step.label
+        self.has_preview = step.has_preview
         self.call = scope.call_as_recorded(step, partial(_describe_step, scope.objects.is_in_use))
         self._invocation = invocation
         self.step = step
@@ -265,6 +266,7 @@ class InputOperation(Work):
     """
 
     kind = OperationKind.INPUT
+    has_preview = True
 
     def __init__(self, question: Question) -> None:
         text = question.text.encode(errors="replace")

@@ -73,6 +73,7 @@ class JobOperation:
     set_orders = b""
     # This records how a step mutates its arguments, so that a replay can do the same. It is None if none are mutable.
     changes: StepChanges | None = None
+    has_preview = False
     preview = ""  # ``Job.steps`` shows this text with the operation.
     # The start of the operation, as a position in the history and as a wall-clock time.
     began = START

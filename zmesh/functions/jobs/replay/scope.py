@@ -412,7 +412,7 @@ class Scope:
             failure = as_failure(error)
             failure.__cause__ = error
         else:
-            if operation.kind in (OperationKind.STEP, OperationKind.INPUT):
+            if operation.has_preview:
                 operation.preview = self.attempt.credentials.mask(preview_of(value, len(data)))
             self.attempt.output.make_final(operation.scope_id)
             return EntryOutcome.RESULT, data, value
