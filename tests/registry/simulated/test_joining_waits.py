@@ -23,9 +23,12 @@ async def test_a_node_that_is_alone_says_at_once_that_nobody_can_do_it(mesh: Sim
     async with asyncio.timeout(AT_ONCE_S):
         network = await mesh.node("alone")
         agent = await network.register_agent(7)
-        for call in CALLS.values():
-            with pytest.raises(zmesh.UnknownAgent):
-                await call(network, agent)
+        for name, call in CALLS.items():
+            if name != "durable send by capability":
+                with pytest.raises(zmesh.UnknownAgent):
+                    await call(network, agent)
+        receipt = await agent.send(WORK, b"hello", durable=True)
+        assert receipt.state is zmesh.MessageState.QUEUED, "durable work is stored for a later worker"
 
 
 @contextlib.asynccontextmanager
