@@ -560,7 +560,7 @@ class DurableInbox:
         if not self._policy.is_revoked(dispatched.span):
             # A message that its closed agent has never seen has not failed, so it uses up no attempt.
             is_closed = not self._dispatcher.has_mailbox(dispatched.stored.to_agent)
-            is_held = is_closed or (self.machine.holds_work and dispatched.span.is_reassignable)
+            is_held = is_closed or (self.machine.holds_work and dispatched.span.is_work_item)
             if is_held and dispatched.is_unstarted:
                 self.work.take_back_unstarted(dispatched)
                 self._runtime.loop.call_soon(self._advance)
@@ -1150,7 +1150,7 @@ class PathOrder:
 
     def _would_block(self, earlier: StoredSpan, later: StoredSpan) -> bool:
         """Whether one span would wait for the other if they were in the same sequence."""
-        if earlier.is_reassignable and self._machine.holds_work:
+        if (earlier.is_reassignable or earlier.target) and self._machine.holds_work:
             return False
         return self._locator.concurrency_of(later.to_agent) == 1 or order_key_of(earlier) == order_key_of(later)
 

@@ -145,21 +145,8 @@ class AbsentAgentReporter:
             else:
                 reason = _explain(agent, spans, count, "is not running")
                 reason += self._where_to_start(spans, is_in_inbox=agent in absent_in_inbox)
-                reason += self._hint_at_capability(spans[0])
+                reason += _hint_at_capability(spans[0], self._locator)
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
-
-    def _hint_at_capability(self, span: StoredSpan) -> str:
-        """Return an addition to the advice if a capability may be misspelled, or its agents take no work."""
-        try:
-            target = decode_target(span.target)
-        except msgspec.DecodeError:  # The messages have no target.
-            return ""
-        if not isinstance(target, Capability):
-            return ""
-        offered = self._locator.offered_capabilities()
-        if target.name not in offered:
-            return nearest(target.name, offered) if offered else ""
-        return "; 'zmesh agents' shows those that have it, but are unhealthy, in maintenance or out of reach"
 
     def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
         """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
@@ -197,6 +184,27 @@ class StuckAgentReporter:
         self._open_sources = list(stuck)
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
+
+
+def describe_receivers(spans: list[StoredSpan], locator: AgentLocator) -> str:
+    """Name the first few receivers that some spans wait for, and end with a hint about the first capability."""
+    receivers = dict.fromkeys(_describe_receiver(span.to_agent, span.address) for span in spans)
+    hints = (_hint_at_capability(span, locator) for span in spans)
+    return " or ".join(islice(receivers, MAX_NAMED)) + next(filter(None, hints), "")
+
+
+def _hint_at_capability(span: StoredSpan, locator: AgentLocator) -> str:
+    """Return an addition to the advice if a capability may be misspelled, or its agents take no work."""
+    try:
+        target = decode_target(span.target)
+    except msgspec.DecodeError:  # The messages have no target.
+        return ""
+    if not isinstance(target, Capability):
+        return ""
+    offered = locator.offered_capabilities()
+    if target.name not in offered:
+        return nearest(target.name, offered) if offered else ""
+    return "; 'zmesh agents' shows those that have it, but are unhealthy, in maintenance or out of reach"
 
 
 def _sample_of(spans: list[StoredSpan]) -> list[StoredSpan]:

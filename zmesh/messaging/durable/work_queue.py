@@ -36,6 +36,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache, partial
 from itertools import islice
+from math import ceil, inf
 from typing import Final, NamedTuple
 
 from zmesh.base.bounded import BoundedTable
@@ -96,8 +97,8 @@ MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 M
 SUSPECTED_SPANS: Final = 16  # If a message has killed its node, it is among this many of the oldest unfinished spans.
 # ``_StaleCopies`` has at most this many sequences.
 MAX_STALE_SEQUENCES: Final = 10_000
-# Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
-# stay, as the item may end soon.
+# Half of an agent's waiting messages are reclaimed, and at most ``MAX_PREFETCH``. From an agent that is stuck in one
+# item, at least this many are. The rest stay, as the item may end soon.
 MIN_RECLAIMED: Final = 64
 
 # A restarted sender waits up to this long for the stopped node that had its work, which may have handled it.
@@ -155,6 +156,7 @@ class _Reclaims:
         self._open: set[OutboxKey] = set()
         # Maps a sequence to the number of the slow item that blocks it.
         self.slow_items: dict[OutboxKey, int] = {}
+        self.progressed_at: dict[int, float] = {}  # Maps an agent to the time when it last finished a work item.
 
     def begin(self, sequences: Iterable[OutboxKey]) -> None:
         self._open.update(sequences)
@@ -167,6 +169,9 @@ class _Reclaims:
         self.slow_items[sequence] = released.last
         return True
 
+    def is_stuck(self, now: float, agent_id: int) -> bool:
+        return now - self.progressed_at.get(agent_id, -inf) >= STALLED_S
+
     def end(self, sequence: OutboxKey) -> None:
         self._open.discard(sequence)
 
@@ -174,6 +179,7 @@ class _Reclaims:
         self.slow_items = {
             (agent, priority): number for (agent, priority), number in self.slow_items.items() if agent in agents
         }
+        self.progressed_at = {agent: at for agent, at in self.progressed_at.items() if agent in agents}
         self._open = {(agent, priority) for agent, priority in sorted(self._open) if agent in agents}
 
 
@@ -183,7 +189,7 @@ class WorkQueue:
     There are three reasons to reassign work:
 
     - Its agent is lost, or does not match its address any more (``plan_for_lost_agents``).
-    - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
+    - It waits behind slow work while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
     - Its agent's node is in maintenance, and another agent can take it. The steps are those behind a slow item.
 
@@ -460,7 +466,7 @@ class WorkQueue:
     # 4. ``_send_assignments`` tells A's node that only 3 is left. That node drops 4-8, and resumes the sequence.
 
     def reclaim(self) -> None:
-        """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
+        """Ask nodes to give back the work of agents that are gone, or whose work waits while another is idle."""
         # For each node, this has the sequences to reclaim, each with its last number.
         reclaims: dict[str, dict[OutboxKey, int]] = {}
         for (agent_id, _, target), spans in self._workload.spans.items():
@@ -506,42 +512,53 @@ class WorkQueue:
             return []
         if self._locator.is_in_maintenance(agent_id):
             return [newest] if self._workers_for(self._spans.stored[newest]) else []
-        # ``finished`` counts only the current measuring period.
-        has_made_progress = self._workload.finished[agent_id] > 0
-        if has_made_progress:
-            return []
-        slow_item = self._reclaims.slow_items.get(newest.sequence, 0)
+        is_stuck = self._reclaims.is_stuck(self._runtime.clock(), agent_id)
+        slow_item = self._reclaims.slow_items.get(newest.sequence, 0) if is_stuck else 0
         is_held_up = any(self.unfinished_parts(newest, after=slow_item))
         return [newest] if is_held_up and self._idle_workers_for(self._spans.stored[newest]) else []
 
     def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
-        """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
+        """Move the work that a receiver has released to other agents."""
         if not self._reclaims.accept_release(released):
             return None
         if self._locator.is_in_maintenance(released.to_agent):
             return self._plan_for_maintenance(released)
+        return self._plan_for_idle_agents(released)
+
+    def _plan_for_idle_agents(self, released: SequencePosition) -> Reassignment | None:
         slow_item = released.last
-        half_of_work = self._workload.unfinished[released.to_agent] // 2
-        left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
+        spans = sorted(self._workload.spans_of(released.to_agent, released.priority))
+        unstarted = sum(part.length for span in spans for part in self.unfinished_parts(span, after=slow_item))
+        left_to_move = min(ceil(unstarted / 2), MAX_PREFETCH)
+        # An agent that makes progress keeps its half, or the work would go back and forth between two agents.
+        is_stuck = self._reclaims.is_stuck(self._runtime.clock(), released.to_agent)
+        if is_stuck:
+            left_to_move = max(MIN_RECLAIMED, left_to_move)
         # Idle agents are cached, because they stop being idle as soon as they get a span.
         is_idle = cache(lambda agent_id: not self._workload.work_of(agent_id))
         moves: list[Move] = []
-        for span in sorted(self._workload.spans_of(released.to_agent, released.priority)):
+        after = slow_item
+        for span in spans:
             if left_to_move <= 0:
                 break
             stored = self._spans.stored[span]
             if span in self._moving:
                 continue
-            waits_behind_slow_item = any(self.unfinished_parts(span, after=slow_item))
-            if not waits_behind_slow_item or not may_overtake(stored.target):
+            waiting = sum(part.length for part in self.unfinished_parts(span, after=slow_item))
+            if not waiting or not may_overtake(stored.target):
                 continue
-            left_to_move -= span.length
+            if waiting > left_to_move and not is_stuck:
+                # Only the end of a span can move, and a plan has one such cut.
+                if moves:
+                    break
+                after = span.last - left_to_move
+            left_to_move -= waiting
             idle = list(filter(is_idle, self._workers_for(stored)))
             if idle:
                 other = min(idle, key=self._workload.work_of)
                 moves.append((span, other))
                 self._workload.reserve(other, span.length)
-        return self._begin_reassignment(moves, after=slow_item)
+        return self._begin_reassignment(moves, after=after)
 
     def _plan_for_maintenance(self, released: SequencePosition) -> Reassignment | None:
         """Move the work that an agent in maintenance has not started to the other agents, however busy they are."""
@@ -678,6 +695,8 @@ class WorkQueue:
                 if position.to_agent in self._holder_deadlines:
                     self._holder_deadlines[position.to_agent] = 0.0
         for outcome in ack.handled:
+            if outcome.to_agent in self._workload.unfinished:
+                self._reclaims.progressed_at[outcome.to_agent] = self._runtime.clock()
             self._receive_outcome(node_id, outcome)
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
@@ -905,8 +924,8 @@ class ReceivedWork:
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
-        # A replayed dead letter of a queue counts too, although its sender cannot reassign it.
-        if stored.is_reassignable or is_queue(stored.target):
+        # A replayed dead letter counts too, although its sender cannot reassign it.
+        if stored.is_reassignable or stored.target:
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._sequences.setdefault(stored.to_agent, {})[sequence] = None
 
@@ -1036,7 +1055,7 @@ class ReceivedWork:
                 self._progress.report_attempts(stored, span.first, span.first, attempts)
 
         if self._machine.is_served(sequence.to_agent):
-            last_started = self.suspend_if_stalled(now, sequence)
+            last_started = self.suspend_if_stalled(now, sequence, has_idle_worker=True)
             if last_started is not None:
                 # Renew the suspension, and start to ask the sender, whose answer ends it.
                 self.suspend_and_ask([sequence])
@@ -1054,15 +1073,18 @@ class ReceivedWork:
                 if not is_here:
                     self._acks.add_gone(sequence, producer_id, begin, end)
 
-    def suspend_if_stalled(self, now: float, sequence: SequenceKey) -> int | None:
+    def suspend_if_stalled(self, now: float, sequence: SequenceKey, *, has_idle_worker: bool) -> int | None:
         """Suspend a sequence if it is stalled or its node is in maintenance, without asking its sender.
 
+        A sequence is stalled if one handler is slow. With ``has_idle_worker``, many quick ones in a row count too.
         Returns the number after which no work item is running, or None if this call has suspended nothing.
         """
         if sequence in self._asking_until or self.is_leaving:
             return None
         deliveries = self._dispatcher.deliveries_of(sequence)
         is_stalled = any(now - dispatched.began_at >= STALLED_S for dispatched in deliveries)
+        if has_idle_worker and not is_stalled:
+            is_stalled = self._machine.waited_s(now, sequence) >= STALLED_S
         if not (is_stalled or self._machine.holds_work):
             return self._suspend_if_blocked(now, sequence)
         if not self._machine.suspend(now, sequence, SUSPENSION_S):

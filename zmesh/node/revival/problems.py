@@ -7,6 +7,7 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog, revoked_machine_in
 from zmesh.base.model import is_worker_node
+from zmesh.messaging.durable.locator import HELD, AgentLocator
 from zmesh.node.revival.machine_home import Revival
 from zmesh.node.revival.siblings import Sibling
 
@@ -17,7 +18,8 @@ OVERDUE_S: Final = 15.0
 class SiblingProblems:
     """Keeps one ongoing incident of each kind for each stopped node that has such a problem."""
 
-    def __init__(self, incidents: IncidentLog) -> None:
+    def __init__(self, incidents: IncidentLog, locator: AgentLocator) -> None:
+        self._locator = locator
         self._incidents = incidents
         self._waiting_since: dict[str, float] = {}
         self._reasons: dict[tuple[IncidentKind, str], str] = {}
@@ -30,8 +32,9 @@ class SiblingProblems:
             if now - since >= OVERDUE_S:
                 what = "former worker" if is_worker_node(name) else "stopped node"
                 reasons[IncidentKind.MESSAGES_ELSEWHERE, name] = (
-                    f"the {what} {name} has durable messages that cannot be delivered yet: start their receivers. "
-                    f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send, and "
+                    f"the {what} {name} has durable messages that cannot be delivered yet: start "
+                    f"{self._describe_receivers(siblings[name])} 'zmesh dead-letters list --waiting --node {name}' "
+                    "shows those that it has to send, and "
                     f"'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
                 )
         for name, sibling in siblings.items():
@@ -47,6 +50,16 @@ class SiblingProblems:
             if reason != self._reasons.get((kind, name)):
                 self._incidents.begin(kind, source=name, reason=reason)
         self._reasons = reasons
+
+    def _describe_receivers(self, sibling: Sibling) -> str:
+        """Return the end of a sentence that says whom a stopped node's messages wait for."""
+        # The import is deferred, because only a node with a journal, or this problem, needs it.
+        from zmesh.messaging.durable.stalls import describe_receivers
+
+        summary = sibling.summary
+        spans = [] if summary is None else [span for span in summary.outbox if span.to_agent != HELD]
+        text = describe_receivers(spans, self._locator) or "their receivers"
+        return text if text.endswith("?") else f"{text}."
 
     def forward(self, revival: Revival) -> None:
         """Report the incidents of a revived node, which has no user of its own."""

@@ -95,7 +95,7 @@ class Reviver:
         self._checks = Tasks(runtime.incidents)
         directory = None if config.client else groups
         self._siblings = Siblings(machine, runtime.node_id, directory, runtime.clock, self._checks)
-        self._problems = SiblingProblems(runtime.incidents)
+        self._problems = SiblingProblems(runtime.incidents, durable.locator)
         self._runs: dict[str, _Run] = {}
         self.merger = StateMerger(machine, self._siblings, runtime, weak)
         self.first_reads = FirstReads(self._siblings, self.merger, own_record, runtime, registry, initial_sync, weak)

@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 
 import zmesh
-from tests.support.directed import directed, ephemeral
+from tests.support.directed import DirectedNode, directed, ephemeral
 from tests.support.meshes import simulated
+from zmesh.testing.environment.machine import SimulatedMachine
 
 EMBED = zmesh.Capability("embed")
 
@@ -103,6 +104,56 @@ async def test_workers_that_start_later_share_the_backlog(mesh):
     await all_handled(receipts)
     assert sorted(started["first"] + started["second"]) == list(range(400))
     assert len(started["second"]) > 150
+
+
+@pytest.mark.parametrize("duration_s", [0.05, 0.5, 0.9])
+@pytest.mark.parametrize("is_one_span", [True, False], ids=["a burst", "one by one"])
+@pytest.mark.parametrize("sender_exits", [False, True], ids=["the sender stays", "the sender exits"])
+@simulated
+async def test_added_worker_shares_the_quick_tasks_that_another_has_got(mesh, sender_exits, is_one_span, duration_s):
+    count = int(60 / duration_s)
+    first, second = [], []
+    worker = await mesh.node("first")
+    await worker.register_agent(2, ["embed"], handler=recorder(first, duration_s))
+    intake = await mesh.node("intake")
+    sender = await intake.register_agent(1)
+    await intake.registry.wait_for_agent(2)
+    for numbers in [range(count)] if is_one_span else [[number] for number in range(count)]:
+        receipts = await send_all(sender, numbers)
+    await receipts[-1].delivered()
+    if sender_exits:
+        await intake.leave_network()
+
+    added = await mesh.node("second")
+    await added.register_agent(3, ["embed"], handler=recorder(second, duration_s))
+    # One worker alone would need 60 s.
+    await mesh.simulation.until(lambda: len(first + second) >= count, 48)
+    await asyncio.sleep(5)
+    assert sorted(first + second) == list(range(count))
+
+
+@pytest.mark.parametrize("event", ["deploy", "drain"])
+@simulated
+async def test_replayed_dead_letter_goes_to_another_worker_of_its_capability(mesh, event):
+    calls = []
+
+    def refuse(message):
+        calls.append(message.payload)
+        raise zmesh.InvalidArguments("not yet supported")
+
+    intake = await mesh.node("intake")
+    worker = await mesh.node("worker")
+    former = await worker.register_agent(capabilities=["embed"], handler=refuse)
+    (receipt,) = await send_all(await intake.register_agent(1), [7])
+    with pytest.raises(zmesh.MessageFailed):
+        await receipt.handled(timeout_s=10)
+    await (former.close() if event == "deploy" else worker.drain())
+    started = []
+    await (worker if event == "deploy" else intake).register_agent(capabilities=["embed"], handler=recorder(started))
+
+    assert await worker.replay_dead_letters(letter.letter for letter in await worker.dead_letters()) == 1
+    await mesh.simulation.until(lambda: started, 10)
+    assert (started, calls) == ([7], [b"7"])
 
 
 @directed
@@ -217,6 +268,22 @@ async def test_backlog_without_a_worker_is_a_problem_that_suggests_a_similar_nam
     await mesh.simulation.until(lambda: not intake.problems(), 10)
 
 
+@directed
+async def test_backlog_of_a_script_that_has_ended_is_a_problem_that_suggests_a_similar_name(mesh):
+    machine = SimulatedMachine(mesh, "desk")
+    node = await DirectedNode(mesh, "").start_on(machine)
+    await node.agent(2, ["embedding"], handler=recorder([]))
+
+    async def script(place):
+        async with place.network as network:
+            await network.send(zmesh.Capability("embeding"), b"1", durable=True)
+
+    await machine.start(script)
+    await mesh.until(node.network.problems, 60)
+    (problem,) = node.network.problems()
+    assert "start an agent with the capability 'embeding'; did you mean 'embedding'?" in problem.reason
+
+
 # -- maintenance -------------------------------------------------------------------------------------------------------
 
 
@@ -310,7 +377,7 @@ async def test_drained_node_hands_over_the_work_that_it_has_sent_to_itself(mesh)
     receipts += await send_all(await node.register_agent(), range(100, 110))
     await all_handled(receipts)
     assert len(drained) < 10
-    assert drained + others == list(range(110))
+    assert sorted(drained + others) == list(range(110))
 
 
 @directed

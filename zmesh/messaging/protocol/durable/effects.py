@@ -122,6 +122,11 @@ class ReceivedSpan(NamedTuple):
     order_key: int | str | None = None
 
     @property
+    def is_work_item(self) -> bool:
+        """Whether another agent could handle the messages. That includes a replayed one, whose sender has no copy."""
+        return self.is_reassignable or self.order_key is not None
+
+    @property
     def length(self) -> int:
         """The number of messages."""
         return 1 + self.last - self.first

@@ -85,12 +85,14 @@ class PendingSpan:
         "is_poison_candidate",
         "must_record_attempt",
         "postponed_removal",
+        "queued_at",
         "retry_at",
         "span",
     )
 
-    def __init__(self, span: ReceivedSpan, *, must_record_attempt: bool) -> None:
+    def __init__(self, span: ReceivedSpan, queued_at: float, *, must_record_attempt: bool) -> None:
         self.span = span
+        self.queued_at = queued_at  # The messages have waited in this process since then.
         self.attempts = span.attempts
         # If true, the next attempt must be recorded in the journal before the handler starts.
         self.must_record_attempt = must_record_attempt
@@ -183,7 +185,7 @@ class InboundSequence:
         passed = 0
         for pending in self.waiting:
             span = pending.span
-            if pending.has_ended or (span.is_reassignable and holds_work):
+            if pending.has_ended or (holds_work and span.is_work_item):
                 continue
             if pending.retry_at is not None:
                 retried_keys.add(span.order_key)
@@ -342,7 +344,7 @@ class DurableReceiver:
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
         self._isolation = _PoisonIsolation()
-        self.holds_work = False  # No reassignable message starts, and the others overtake them.
+        self.holds_work = False  # No work item starts, and the other messages overtake them.
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
@@ -407,7 +409,7 @@ class DurableReceiver:
             sequence.uncommitted.popleft()
             sequence.last_committed = span.last
             self._enqueue(
-                sequence, PendingSpan(span, must_record_attempt=span.attempts != 0 or span.is_poison_candidate)
+                sequence, PendingSpan(span, now, must_record_attempt=span.attempts != 0 or span.is_poison_candidate)
             )
         return self.advance(now, [])
 
@@ -510,7 +512,7 @@ class DurableReceiver:
         self._agents_to_check[found] = None
 
     def hold_work(self, now: float, *, is_held: bool) -> tuple[ReceiverEffect, ...]:
-        """Stop or resume the delivery of reassignable messages. Running handlers are not affected."""
+        """Stop or resume the delivery of work items. Running handlers are not affected."""
         self.holds_work = is_held
         for sequence in self.sequences.values():
             self.wake(sequence)
@@ -738,8 +740,9 @@ class DurableReceiver:
             for begin, end, is_kept in parts:
                 part = pending.span._replace(first=begin, last=end)
                 if is_kept:
-                    sequence.waiting.append(PendingSpan(part, must_record_attempt=pending.must_record_attempt))
-                    self._schedule_expiry(sequence, sequence.waiting[-1])
+                    kept = PendingSpan(part, pending.queued_at, must_record_attempt=pending.must_record_attempt)
+                    sequence.waiting.append(kept)
+                    self._schedule_expiry(sequence, kept)
                 else:
                     effects.append(DeleteMessages((part,), cause))
         return effects
@@ -774,7 +777,7 @@ class DurableReceiver:
             count = restored_counts.get(span.sequence, 0)
             restored_counts[span.sequence] = count + span.length
             may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
-            pending = PendingSpan(span, must_record_attempt=may_have_crashed)
+            pending = PendingSpan(span, now, must_record_attempt=may_have_crashed)
             # If the first message of a sequence has been tried before, its backoff starts again.
             if 0 < span.attempts < self._max_attempts and not sequence.waiting:
                 self._start_backoff(now, sequence, pending)
@@ -784,7 +787,7 @@ class DurableReceiver:
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
-            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_record_attempt=True))
+            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, now, must_record_attempt=True))
         return self.advance(now, [])
 
     def adopt(
@@ -795,7 +798,7 @@ class DurableReceiver:
         has_later_messages = bool(spans) and spans[0].first <= sequence.last_committed
         self.set_last(key, max(last, sequence.last_committed))
         for span in spans:
-            self._enqueue(sequence, PendingSpan(span, must_record_attempt=True))
+            self._enqueue(sequence, PendingSpan(span, now, must_record_attempt=True))
         if has_later_messages:
             sequence.waiting = deque(sorted(sequence.waiting, key=lambda pending: pending.span.first))
         return self.advance(now, [])
@@ -847,6 +850,12 @@ class DurableReceiver:
         for pending in sequence.delivering.values():
             last = min(last, pending.span.first - 1)
         return last
+
+    def waited_s(self, now: float, key: SequenceKey) -> float:
+        """Return how long the oldest message of a sequence that is being delivered has been here, or else 0."""
+        sequence = self.sequences.get(key)
+        delivering = () if sequence is None else sequence.delivering.values()
+        return max((now - pending.queued_at for pending in delivering), default=0.0)
 
     def last_started(self, key: SequenceKey) -> int:
         """Return the number after which no reassignable message of a busy sequence is with a handler."""
@@ -957,7 +966,7 @@ class DurableReceiver:
 
     def _requeue_after(self, sequence: InboundSequence, pending: PendingSpan, last: int) -> None:
         """Shorten ``pending`` to end at number ``last``, and requeue its other messages."""
-        remainder = PendingSpan(pending.span._replace(first=last + 1), must_record_attempt=False)
+        remainder = PendingSpan(pending.span._replace(first=last + 1), pending.queued_at, must_record_attempt=False)
         pending.span = pending.span._replace(last=last)
         sequence.requeue(remainder)
         self._schedule_expiry(sequence, remainder)
