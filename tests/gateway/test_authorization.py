@@ -198,7 +198,8 @@ OTHER_COMMANDS = {
     "need a delegation": "invite, admit, role, revoke, reinstate, authority give, authority take, "
     "forget, policy apply, policy observe, policy undo, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
-    "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto, raft recover",
+    "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto, raft recover, "
+    "dead-letters show",
     "is a frontend itself": "mcp",
 }
 

@@ -107,7 +107,9 @@ def count_matching_lines(pattern: re.Pattern[str]) -> dict[str, int]:
 
 def test_no_other_package_checks_the_platform() -> None:
     # The monitor of workers, which Windows refuses, imports the path of /proc.
-    assert count_matching_lines(PLATFORM_CHECK) == EARLY_MODULES | {"tools/workers/monitor.py": 1}
+    # Secret options are removed before any socket is loaded, by a restart that Windows does not have.
+    others = {"tools/workers/monitor.py": 1, "tools/secret_options.py": 1}
+    assert count_matching_lines(PLATFORM_CHECK) == EARLY_MODULES | others
 
 
 def test_no_portable_module_calls_posix_directly() -> None:

@@ -347,7 +347,7 @@ def test_a_resolver_that_hangs_is_reported() -> None:
 
 
 def test_an_impossible_name_is_reported() -> None:
-    name = "x" * 64  # a label of a name has at most 63 bytes
+    name = "ä" * 63  # a label of a name has at most 63 bytes, and this one needs more when it is encoded
     with pytest.raises(UnicodeError) as refusal:
         name.encode("idna")  # as ``socket.getaddrinfo`` does first
 
