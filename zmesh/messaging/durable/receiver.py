@@ -105,6 +105,7 @@ def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> Recei
         stored.is_reassignable,
         stored.is_poison_candidate,
         order_key_of(stored),
+        stored.senders[0],
     )
 
 

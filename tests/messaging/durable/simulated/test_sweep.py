@@ -13,3 +13,7 @@ SEEDS_PER_TEST = 6
 def test_work_is_done_while_workers_come_and_go(first):
     for seed in range(first, first + SEEDS_PER_TEST):
         assert_holds(WorkQueueSubject, seed)
+
+
+def test_routing_key_runs_once_at_a_time_after_a_takeover():
+    assert_holds(WorkQueueSubject, 205)

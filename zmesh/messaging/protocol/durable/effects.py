@@ -119,7 +119,8 @@ class ReceivedSpan(NamedTuple):
     # If true, these messages were assigned to another node that then failed. They may have caused that failure.
     is_poison_candidate: bool = False
     # Spans of a sequence with the same key are handled one at a time and in order, whatever the agent's concurrency.
-    order_key: int | str | None = None
+    order_key: int | str | None = None  # A string is a routing key.
+    from_agent: int = 0  # This agent has sent the first message.
 
     @property
     def is_work_item(self) -> bool:

@@ -181,17 +181,17 @@ class InboundSequence:
         free_slots = self.agent.concurrency - len(self.delivering)
         if free_slots <= 0 or self.suspended_until is not None or self.head() is None:
             return None
-        retried_keys = set()
+        delayed_keys = set()
         passed = 0
         for pending in self.waiting:
             span = pending.span
             if pending.has_ended or (holds_work and span.is_work_item):
                 continue
-            if pending.retry_at is not None:
-                retried_keys.add(span.order_key)
-                free_slots -= 1
-            elif span.order_key in self.delivering or span.order_key in retried_keys:
+            if span.order_key in self.delivering or span.order_key in delayed_keys:
                 passed += 1
+            elif pending.retry_at is not None or self.agent.keys.must_wait(span, self):
+                delayed_keys.add(span.order_key)
+                free_slots -= 1
             else:
                 return pending
             if not free_slots or passed == LOOKAHEAD:
@@ -216,16 +216,52 @@ class InboundSequence:
             self.expired_count = 0
 
 
+class _RunningKeys:
+    """Keeps one sender's routing key from running twice at a time in different sequences.
+
+    Work that a node has taken over arrives in that node's sequence, beside its sender's later messages.
+    """
+
+    __slots__ = ("_running", "_waiting")
+
+    def __init__(self) -> None:
+        self._running: dict[tuple[object, ...], PendingSpan] = {}
+        self._waiting: dict[PendingSpan, dict[InboundSequence, None]] = {}
+
+    def must_wait(self, span: ReceivedSpan, sequence: InboundSequence) -> bool:
+        """Whether a span's key is running. If so, ``release`` will return its sequence."""
+        running = self._running.get(_running_key(span)) if self._running else None
+        if running is not None:
+            self._waiting.setdefault(running, {})[sequence] = None
+        return running is not None
+
+    def acquire(self, pending: PendingSpan) -> None:
+        if isinstance(pending.span.order_key, str):
+            self._running[_running_key(pending.span)] = pending
+
+    def release(self, pending: PendingSpan) -> Iterable[InboundSequence]:
+        """Free the key of a delivery, if it has one, and return the sequences that have waited for it."""
+        if not self._running or self._running.get(_running_key(pending.span)) is not pending:
+            return ()
+        del self._running[_running_key(pending.span)]
+        return self._waiting.pop(pending, ())
+
+
+def _running_key(span: ReceivedSpan) -> tuple[object, ...]:
+    return span.from_agent, span.sequence.priority, span.order_key
+
+
 class ReceivingAgent:
     """The delivery state of one agent: its concurrency limit, and a queue of message sequences for each priority."""
 
-    __slots__ = ("_by_priority", "_queues", "concurrency", "is_paused", "running", "sequences", "slots")
+    __slots__ = ("_by_priority", "_queues", "concurrency", "is_paused", "keys", "running", "sequences", "slots")
 
     def __init__(self) -> None:
         self.slots = 0  # The agent may have this many deliveries at a time. With 0, it has no handler here.
         self.concurrency = 1  # This many of those deliveries may be of one sequence.
         self.running = 0
         self.is_paused = False  # The agent's dead letters have reached their limit.
+        self.keys = _RunningKeys()
         self.sequences: dict[InboundSequence, None] = {}
         self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
         # These are the same queues, highest priority first.
@@ -472,6 +508,7 @@ class DurableReceiver:
                 continue
             sequence.waiting.remove(pending)
             sequence.delivering[pending.span.order_key] = pending
+            agent.keys.acquire(pending)
             if len(sequence.delivering) < agent.concurrency:
                 self.wake(sequence)
             agent.running += 1
@@ -551,9 +588,9 @@ class DurableReceiver:
         return self.advance(now, effects)
 
     def hold_back(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-        """Let other poison candidates run while a delivery waits for them. Requeue it with ``shorten`` afterwards."""
-        _, pending = self._delivery_of(span)
-        self._end_candidacy(pending)
+        """Let other sequences run while a delivery waits for them. Requeue it with ``shorten`` afterwards."""
+        sequence, pending = self._delivery_of(span)
+        self._unblock_others(sequence, pending)
         return self.advance(now, [])
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
@@ -611,12 +648,15 @@ class DurableReceiver:
         pending.is_being_handled = False
         del sequence.delivering[pending.span.order_key]
         sequence.agent.running -= 1
-        self._end_candidacy(pending)
+        self._unblock_others(sequence, pending)
         if not pending.has_ended:
             sequence.requeue(pending)
         self.wake(sequence)
 
-    def _end_candidacy(self, pending: PendingSpan) -> None:
+    def _unblock_others(self, sequence: InboundSequence, pending: PendingSpan) -> None:
+        """Wake the sequences that have waited for a delivery's routing key, or for its end as a poison candidate."""
+        for unblocked in sequence.agent.keys.release(pending):
+            self.wake(unblocked)
         if pending in self._isolation.running:
             for unblocked in self._isolation.finish(pending):
                 self.wake(unblocked)
