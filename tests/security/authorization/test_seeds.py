@@ -74,3 +74,7 @@ def test_a_failure_says_how_to_repeat_it(monkeypatch, capsys):
     output = capsys.readouterr().out
     assert "a refusal is missing from the audit log" in output
     assert "repeat it with: python -m tests.security.authorization --seed 3" in output
+
+
+def test_request_for_an_agent_of_a_former_process_is_not_refused():
+    assert main(["--seed", "3383"]) == 0

@@ -11,7 +11,7 @@ behind it too. For example, the credit for a stream must not arrive before the r
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from math import inf
 from typing import Final, NamedTuple
 
@@ -55,8 +55,11 @@ class MessageAccessCheck:
     A group is delayed while its sender is unknown. Delayed groups hold their credit, so the window limits their size.
     """
 
-    def __init__(self, runtime: NodeRuntime, undeliverable: Undeliverable, deliver: Deliver) -> None:
-        """Create the check. ``deliver`` gets the record groups that have waited and are then admitted."""
+    def __init__(
+        self, runtime: NodeRuntime, agents: Container[int], undeliverable: Undeliverable, deliver: Deliver
+    ) -> None:
+        """``agents`` are this node's. ``deliver`` gets the record groups that have waited and are then admitted."""
+        self._agents = agents
         self._runtime = runtime
         self._access = runtime.access
         self._undeliverable = undeliverable
@@ -141,6 +144,11 @@ class MessageAccessCheck:
         return all(self._access.may_publish_unsealed(node_id, group) for group in groups)
 
     def _refuse(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
+        if record_group.kind is not QUEUED and record_group.to_agent not in self._agents:
+            # An agent that has gone has no capabilities, so the policy would refuse even its rightful callers. They
+            # must try another agent instead. That reveals nothing, because every member's registry lists all agents.
+            self._undeliverable.drop_for_unknown_agent(outbox, record_group, first)
+            return
         group = _group_of(record_group.payloads[0]) if record_group.kind is QUEUED and record_group.payloads else None
         text = self._access.explain_message(
             outbox.origin.node_id, record_group.from_agent, record_group.to_agent, group

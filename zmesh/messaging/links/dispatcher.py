@@ -99,7 +99,7 @@ class RecordDispatcher:
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
         self._admitted = runtime.access.admitted
-        self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
+        self._access_check = MessageAccessCheck(runtime, mailboxes, self._undeliverable, self._deliver_to_agent)
         self._interleaved = InterleavedDelivery(runtime, mailboxes, self.deliver)
         self.outcome_reporter = OutcomeReporter(runtime, mailboxes, self._access_check)
         self.delivery_status = DeliveryStatus(runtime, self.outcome_reporter)
