@@ -342,7 +342,8 @@ async def test_what_a_new_policy_forbids_is_not_delivered_although_it_is_stored(
 @pytest.mark.parametrize(("speaker", "is_believed"), [("a", True), ("c", False)])
 @directed
 async def test_only_the_sender_says_that_its_messages_were_moved(mesh, speaker, is_believed):
-    sender, receipts, b, _, _ = await work_at_b(mesh, worker := Worker(pause_s=0.5))
+    # No message waits for a second, so none moves to the idle agent.
+    sender, receipts, b, _, _ = await work_at_b(mesh, worker := Worker(pause_s=0.3))
     journal_id = node_of(sender.node.network).durable.outbox.table.journal.journal_id
     last = int(receipts[-1].message_id.rpartition(":")[2], 16)
     known = [(int(receipts[-1].message_id[:12], 16), last)]

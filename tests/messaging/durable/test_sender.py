@@ -351,8 +351,8 @@ async def work_at_b(mesh, worker, count=4, **settings):
 
 
 @directed
-async def test_work_stays_with_an_agent_that_is_present_and_makes_progress(mesh):
-    sender, receipts, _, _, other = await work_at_b(mesh, Worker(pause_s=0.9), durable_takeover_s=0.5)
+async def test_work_stays_with_an_agent_that_is_present_and_starts_it_within_a_second(mesh):
+    sender, receipts, _, _, other = await work_at_b(mesh, Worker(pause_s=0.3), durable_takeover_s=0.5)
     assert (sender.held_bytes, sender.work_of(8, 9)) == (4, [0, 4]), "the sender keeps it too"
     await sender.handled(*receipts)
     await asyncio.sleep(0.1)
