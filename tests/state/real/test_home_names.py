@@ -324,7 +324,7 @@ async def test_a_policy_that_separates_the_names_takes_the_replica_from_a_fallba
 
 
 @in_loop
-async def test_durable_messages_wait_for_the_name_that_has_sent_them(home):
+async def test_durable_messages_of_a_stopped_name_are_delivered_while_another_name_runs(home):
     async with Mesh(home) as mesh:
         planner = await mesh.node("planner")
         await advance(planner, 0)
@@ -333,8 +333,6 @@ async def test_durable_messages_wait_for_the_name_that_has_sent_them(home):
         reporter = await mesh.node("reporter")
         orders = []
         await reporter.register_agent(9, handler=lambda message: orders.append(message.payload))
+        await until(lambda: orders, "the planner's message is delivered")
         await advance(reporter, 1)
-        await all_store_shards(reporter)
-        assert orders == []
-        await mesh.node("planner")
-        await until(lambda: orders == [b"order"], "the planner has delivered its message")
+        assert orders == [b"order"]
