@@ -117,7 +117,7 @@ def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger
     if not drain_thread.is_current:
         # The program may have destroyed its context.
         with suppress(zmq.ZMQError, NetworkError):
-            driver.flush(machine.ask_for_confirmation, machine.is_flushed, linger_s)
+            driver.flush(machine.begin_closing, machine.is_flushed, linger_s)
     if driver.is_open and not machine.is_flushed():
         logger.warning(
             "the last messages may be lost: a hub or its peer ended before the other side confirmed them (%s)",
@@ -133,7 +133,7 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
     def close(self) -> None:
         """Wait up to a second until the sent messages have arrived, and close the socket."""
         try:
-            self._driver.flush(self._machine.ask_for_confirmation, self._machine.is_flushed, self._linger_s)
+            self._driver.flush(self._machine.begin_closing, self._machine.is_flushed, self._linger_s)
         finally:
             self._driver.close(self._machine.leave)
 
@@ -145,8 +145,9 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
             return driver.send(SOCKET, self._machine.accept, name, frames)
         except ReceiverFull:
             pass
-        accept = partial(self._machine.accept, has_timeout=until < math.inf)
-        may_send = partial(self._machine.may_send, name, has_timeout=until < math.inf)
+        wait_s = math.inf if timeout_s is None else timeout_s
+        accept = partial(self._machine.accept, timeout_s=wait_s)
+        may_send = partial(self._machine.may_send, name, timeout_s=wait_s)
         warn_at = driver.deadline_after(LONG_SEND_S)
         while True:
             if driver.wait_until(may_send, min(until, warn_at)):
@@ -175,7 +176,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
         driver = self._driver
         try:
             if driver.is_open:
-                driver.act(self._machine.ask_for_confirmation)
+                driver.act(self._machine.begin_closing)
                 await driver.wait_until(self._machine.is_flushed, driver.deadline_after(self._linger_s))
         finally:
             if driver.is_open:
@@ -193,15 +194,16 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
             driver.send(SOCKET, self._machine.accept, name, frames)
         except ReceiverFull:
             is_sent = False
-        if not is_sent and not await self._send_to_full(name, frames, until):
+        if not is_sent and not await self._send_to_full(name, frames, timeout_s, until):
             raise self._full_error(name, timeout_s)
         await driver.give_way()  # A sender that never has to wait must still let other tasks run.
 
-    async def _send_to_full(self, name: str, frames: Frames, until: float) -> bool:
+    async def _send_to_full(self, name: str, frames: Frames, timeout_s: float | None, until: float) -> bool:
         """Wait until the receiver has room, and send the message. Returns False at ``until``."""
         driver = self._driver
-        accept = partial(self._machine.accept, has_timeout=until < math.inf)
-        may_send = partial(self._machine.may_send, name, has_timeout=until < math.inf)
+        wait_s = math.inf if timeout_s is None else timeout_s
+        accept = partial(self._machine.accept, timeout_s=wait_s)
+        may_send = partial(self._machine.may_send, name, timeout_s=wait_s)
         warn_at = driver.deadline_after(LONG_SEND_S)
         while True:
             if await driver.wait_until(may_send, min(until, warn_at)):
@@ -245,8 +247,8 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
 
         Args:
             endpoint: The address at which to listen, or several. Then ``endpoint()`` returns the last one.
-            bare_heartbeats: Pass False to serve existing DEALER and REQ programs. A bare socket then gets no
-                heartbeats unless it sends one. On Linux, it is silent while its host acknowledges no data.
+            bare_heartbeats: By default, a bare socket is reported as silent while it sends nothing. With False, one
+                that has never sent a heartbeat is silent only while its host acknowledges no data, on Linux.
             fair_queuing: Pass True to let the peers take turns in ``receive``, as on a ROUTER socket. By default,
                 the messages and events of all peers are returned in the order of their arrival.
             pulse: The heartbeat interval and timeout.
@@ -271,7 +273,7 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
             self._limits,
             authenticates=config.authenticates,
             bare_heartbeats=bare_heartbeats,
-            hides_envelopes=self._codec.encodes_values and not bare_heartbeats,
+            hides_envelopes=self._codec.encodes_values,
             fair_queuing=fair_queuing,
         )
         # With ``ROUTER_HANDOVER``, a new connection takes over a routing id that is in use. A plain DEALER needs that
@@ -282,7 +284,7 @@ class _Hub(_TwoWayHandle, Listener[None], Generic[Value]):
             bind=endpoints,
             defaults=defaults,
             puts_names_in_routing_ids=True,
-            reports_departures=not bare_heartbeats,
+            reports_departures=True,
         )
         self._drive(self._machine, {SOCKET: config}, context)
 

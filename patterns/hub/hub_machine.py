@@ -80,8 +80,8 @@ class HubMember:
         self.routing_id = routing_id
         self.peer_id = peer_id
         self.is_bare = peer_id is None
-        # Without heartbeats, the peer is sent none, and is silent only while its host does not answer TCP.
-        self.has_heartbeats = True
+        # A bare peer is sent heartbeats only once it has sent one, because it would take them for messages.
+        self.has_heartbeats = not self.is_bare
         # These frames precede each message to a bare peer. A REQ socket needs an empty one.
         self.envelope: Frames = ()
         self.heard_at = now
@@ -114,11 +114,11 @@ class HubMachine(TwoWayMachine):
     """Tracks the peers of a ROUTER socket.
 
     Silence is only reported, and discards nothing, because a short outage looks like a power loss. A peer is removed
-    when its connection has ended, which the hub learns when ZeroMQ cannot route a heartbeat.
+    when its connection has ended, which the driver reports, at the latest when ZeroMQ cannot route a message.
 
-    With ``bare_heartbeats`` false, a bare peer has no heartbeats unless it sends one, so the driver must report the
-    end of its connection. If ``hides_envelopes`` is true as well, the hub removes the empty first frame of a REQ
-    socket's messages, and adds it to the replies.
+    With ``bare_heartbeats`` false, a bare peer that has never sent a heartbeat is silent only while its host does not
+    answer TCP. With ``hides_envelopes``, the hub removes the empty first frame of a REQ socket's messages, and adds it
+    to the replies.
 
     For example, a peer's cable is pulled. After ``silence_s``, the user gets ``PeerSilent``. When the connection ends,
     ``unroutable`` sets ``leaves_at``. A HELLO before that time resumes the session, and the user gets ``PeerJoined``.
@@ -163,7 +163,7 @@ class HubMachine(TwoWayMachine):
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._by_name and not self._by_name[name].is_silent for name in names)
 
-    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+    def accept(self, name: str, body: Frames, timeout_s: float = 0) -> Frames:
         """Take the user's message to a peer. Returns the frames to send, or none if it is disconnected or full."""
         if not isinstance(name, str):
             raise UsageError(f"the first argument must be the peer's name as a string, not {type(name).__name__}")
@@ -179,7 +179,7 @@ class HubMachine(TwoWayMachine):
                 raise UsageError(
                     f"{name!r} is a bare DEALER, for which an empty message is a heartbeat: send some data"
                 )
-            if not self.may_send(name, has_timeout):
+            if not self.may_send(name, timeout_s):
                 raise ReceiverFull
             if member in self._blocked:
                 member.session.enqueue(body)
@@ -190,14 +190,14 @@ class HubMachine(TwoWayMachine):
         try:
             message = member.session.add(body)
         except ReceiverFull:
-            if not self._may_queue(member, has_timeout):
+            if not self._may_queue_for(member, timeout_s):
                 raise
             member.session.enqueue(body)
             return ()
         is_connected = member.leaves_at is None
         return (member.routing_id, *message) if is_connected else ()
 
-    def may_send(self, name: str, has_timeout: bool = True) -> bool:
+    def may_send(self, name: str, timeout_s: float = 0) -> bool:
         member = self._by_name.get(name)
         if member is None:
             return True
@@ -205,14 +205,15 @@ class HubMachine(TwoWayMachine):
             if member.leaves_at is not None:
                 # Within a heartbeat, the peer has either reconnected or left.
                 return len(member.session.queued) < self._limits.queued
-            return member not in self._blocked or self._may_queue(member, has_timeout)
-        return member.session.has_credit() or self._may_queue(member, has_timeout)
+            return member not in self._blocked or self._may_queue_for(member, timeout_s)
+        return member.session.has_credit() or self._may_queue_for(member, timeout_s)
 
-    def _may_queue(self, member: HubMember, has_timeout: bool) -> bool:
+    def _may_queue_for(self, member: HubMember, timeout_s: float) -> bool:
         """Whether to accept a message for a peer that is full."""
-        if len(member.session.queued) < self._limits.queued:
+        if self._may_queue(member.session, timeout_s):
             return True
-        return member.is_silent and not has_timeout and member.session.queued_bytes < MAX_SILENT_QUEUE_BYTES
+        has_room = member.session.queued_bytes(MESSAGE_OVERHEAD_BYTES) < MAX_SILENT_QUEUE_BYTES
+        return member.is_silent and timeout_s == math.inf and has_room
 
     def describe_full(self, name: str) -> str:
         return f"{name!r} has not read the earlier ones"
@@ -227,10 +228,11 @@ class HubMachine(TwoWayMachine):
         member = self._by_name.get(mark.session.name)
         return () if member is None or member.is_bare else member.heartbeat()
 
-    def ask_for_confirmation(self, now: float) -> Effects:
+    def begin_closing(self, now: float) -> Effects:
         effects: list[Effect[None]] = []
         for member in self._by_name.values():
             if not member.is_bare:
+                member.session.is_closing = True
                 effects += member.transmit([PING])
         return effects
 
@@ -320,7 +322,6 @@ class HubMachine(TwoWayMachine):
         # Any other message comes from a bare DEALER, which joins now.
         name = key_name or _name_in(routing_id)
         newcomer = HubMember(now, HubSession(name, session_id=b""), routing_id, peer_id=None)
-        newcomer.has_heartbeats = self._bare_heartbeats
         return [*self._admit(newcomer), *self.receive(now, SOCKET, frames)]
 
     def _receive_hello(self, now: float, routing_id: bytes, hello: HubGreeting) -> Effects:
@@ -430,7 +431,7 @@ class HubMachine(TwoWayMachine):
     def update_unanswered(self, now: float, routing_id: bytes, unanswered_s: float) -> None:
         """Use TCP's acknowledgements to detect the silence of a peer that sends no heartbeats."""
         member = self._by_routing_id.get(routing_id)
-        if member is None or member.has_heartbeats or member.leaves_at is not None:
+        if member is None or self._expects_messages_from(member) or member.leaves_at is not None:
             return
         # The peer's last message may be newer than the measurement.
         is_silent = min(unanswered_s, now - member.heard_at) >= self._pulse.silence_s
@@ -438,6 +439,10 @@ class HubMachine(TwoWayMachine):
             self._mark_silent(member)
         elif member.is_silent and not unanswered_s:
             self._revive(member)
+
+    def _expects_messages_from(self, member: HubMember) -> bool:
+        """Whether the peer is silent when it sends nothing."""
+        return member.has_heartbeats or self._bare_heartbeats
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
         """Ask the driver to call ``progress`` for any peer that has a large message in transit."""
@@ -474,7 +479,7 @@ class HubMachine(TwoWayMachine):
                     self._check_at = min(self._check_at, member.leaves_at)
                 else:
                     self._remove(member, "its connection has ended")
-            elif member.has_heartbeats and not member.is_silent:
+            elif self._expects_messages_from(member) and not member.is_silent:
                 silent_at = member.heard_at + self._pulse.silence_s
                 if now < silent_at:
                     self._check_at = min(self._check_at, silent_at)

@@ -82,7 +82,7 @@ class HubPeerMachine(TwoWayMachine):
     def has_unread(self) -> bool:
         return bool(self.inbox) or self._refusal is not None
 
-    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+    def accept(self, name: str, body: Frames, timeout_s: float = 0) -> Frames:
         """Take the user's message. Returns the frames to send now, or none without a connection or without credit."""
         try:
             if self.is_connected:
@@ -90,13 +90,13 @@ class HubPeerMachine(TwoWayMachine):
             self.raise_if_refused()
             self._session.add(body)
         except ReceiverFull:
-            if not self.may_send(name):
+            if not self.may_send(name, timeout_s):
                 raise
             self._session.enqueue(body)
         return ()
 
-    def may_send(self, name: str, has_timeout: bool = True) -> bool:
-        has_room = self._session.has_credit() or len(self._session.queued) < self._limits.queued
+    def may_send(self, name: str, timeout_s: float = 0) -> bool:
+        has_room = self._session.has_credit() or self._may_queue(self._session, timeout_s)
         return has_room or self._refusal is not None
 
     def describe_full(self, name: str) -> str:
@@ -112,7 +112,8 @@ class HubPeerMachine(TwoWayMachine):
         mark.session.record_read(mark)
         return [self._status()] if self.is_connected else ()
 
-    def ask_for_confirmation(self, now: float) -> Effects:
+    def begin_closing(self, now: float) -> Effects:
+        self._session.is_closing = True
         return [SendMessage(SOCKET, [PING])] if self.is_connected else ()
 
     def is_flushed(self) -> bool:

@@ -16,6 +16,10 @@ WINDOW_BYTES: Final = 4 * 1024 * 1024
 MESSAGE_OVERHEAD_BYTES: Final = 4096
 # A receiver grants new credit whenever its user has read this much.
 CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 4
+# A sender whose own inbox is full queues this much instead of waiting, because the other side may be waiting for it.
+MAX_QUEUE_BYTES: Final = 64 * 1024 * 1024
+# The limits on memory count each message as its size plus this much.
+MEMORY_OVERHEAD_BYTES: Final = 256
 
 MAX_NAME_BYTES: Final = 255
 
@@ -57,6 +61,7 @@ class ReadMark(NamedTuple):
 
     session: HubSession
     read_bytes: int
+    read_count: int
 
 
 class HubSession:
@@ -76,6 +81,8 @@ class HubSession:
         self.received_bytes = 0
         self.read_bytes = 0
         self.mark_at_bytes = CREDIT_STEP_BYTES
+        self.dropped = 0
+        self._read_count = 0
 
         # Outgoing messages are kept until the other side has counted them. Sending stops at ``_limit_bytes``, which is
         # one window ahead of what the other side's user has read.
@@ -85,13 +92,37 @@ class HubSession:
         self._limit_bytes = WINDOW_BYTES
         # These messages were accepted although the other side was full, and have not been sent yet.
         self.queued: deque[Frames] = deque()
-        self.queued_bytes = 0
+        self._queued_payload_bytes = 0
+        # A side that closes cannot wait for a slow reader, so it sends its queue without credit.
+        self.is_closing = False
         # A waiting sender causes no further warning before this time.
         self.warn_of_wait_at = -math.inf
 
     def record_read(self, mark: ReadMark) -> None:
         """Record that the user has reached ``mark``. Several threads may report their marks out of order."""
         self.read_bytes = max(self.read_bytes, mark.read_bytes)
+        self._read_count = max(self._read_count, mark.read_count)
+
+    @property
+    def has_window(self) -> bool:
+        """Whether the other side waits for credit. A bare peer does not, and its session has no id."""
+        return bool(self.id)
+
+    def unread_memory_bytes(self) -> int:
+        unread_bytes = self.received_bytes - self.read_bytes
+        if not self.has_window:
+            return unread_bytes
+        unread_count = self.received - self.dropped - self._read_count
+        return unread_bytes - unread_count * (MESSAGE_OVERHEAD_BYTES - MEMORY_OVERHEAD_BYTES)
+
+    def queued_bytes(self, overhead_bytes: int) -> int:
+        """Return the size of the queue, with this overhead for each message."""
+        return self._queued_payload_bytes + len(self.queued) * overhead_bytes
+
+    def queues_to_avoid_deadlock(self) -> bool:
+        """Whether the other side has no credit until this side reads, and the queue has room for another message."""
+        is_inbox_full = self.has_window and self.received_bytes - self.read_bytes >= WINDOW_BYTES
+        return is_inbox_full and self.queued_bytes(MEMORY_OVERHEAD_BYTES) < MAX_QUEUE_BYTES
 
     def has_credit(self) -> bool:
         return self._sent_bytes < self._limit_bytes
@@ -113,7 +144,7 @@ class HubSession:
 
     def enqueue(self, body: Frames, *, is_next: bool = False) -> None:
         """Keep an outgoing message until the other side has room for it."""
-        self.queued_bytes += sum(map(len, body)) + MESSAGE_OVERHEAD_BYTES
+        self._queued_payload_bytes += sum(map(len, body))
         if is_next:
             self.queued.appendleft(body)
         else:
@@ -121,11 +152,13 @@ class HubSession:
 
     def dequeue(self) -> Frames:
         body = self.queued.popleft()
-        self.queued_bytes -= sum(map(len, body)) + MESSAGE_OVERHEAD_BYTES
+        self._queued_payload_bytes -= sum(map(len, body))
         return body
 
     def release(self) -> list[Frames]:
         """Return the frames of the queued messages for which there is credit now. Call this after ``confirm``."""
+        if self._may_exceed_credit():
+            self._limit_bytes = self._sent_bytes + WINDOW_BYTES
         messages: list[Frames] = []
         while self.queued and self.has_credit():
             body = self.queued[0]
@@ -136,10 +169,20 @@ class HubSession:
                 if self.count_pending() < pending:  # Ctrl-C came between the two queues.
                     self.enqueue(body, is_next=True)
                 raise
-        if messages and not self.queued:
+        if messages and (self.is_closing or not self.queued):
             # A sender that is closing should not have to wait for a heartbeat to have its last messages confirmed.
             messages.append([PING])
         return messages
+
+    def _may_exceed_credit(self) -> bool:
+        """Whether to send one more window, because this side is closing and the previous window has arrived.
+
+        Only a queue within ``MAX_QUEUE_BYTES`` is sure to fit into the other side's inbox.
+        """
+        if not self.is_closing or self.unconfirmed or not self.queued:
+            return False
+        last_bytes = sum(map(len, self.queued[-1])) + MEMORY_OVERHEAD_BYTES
+        return self.queued_bytes(MEMORY_OVERHEAD_BYTES) - last_bytes < MAX_QUEUE_BYTES
 
     def count_pending(self) -> int:
         """Return how many outgoing messages are not known to have arrived."""
@@ -151,7 +194,8 @@ class HubSession:
             self._sent_bytes += sum(map(len, message)) - COMMAND_BYTES + MESSAGE_OVERHEAD_BYTES
             self.unconfirmed.append(message)
         self.queued = earlier.queued
-        self.queued_bytes = earlier.queued_bytes
+        self._queued_payload_bytes = earlier._queued_payload_bytes
+        self.is_closing = earlier.is_closing
         self.release()
 
     def counters(self) -> bytes:

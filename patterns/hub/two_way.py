@@ -81,15 +81,15 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self._heartbeat_at = math.inf
 
     @abstractmethod
-    def accept(self, name: str, body: Frames, has_timeout: bool = True) -> Frames:
+    def accept(self, name: str, body: Frames, timeout_s: float = 0) -> Frames:
         """Accept the user's message to ``name``. Returns the frames to send, or none if it is queued.
 
-        Raises ``ReceiverFull`` if the sender must wait for ``may_send``. ``has_timeout`` says whether that wait would
-        have a limit.
+        Raises ``ReceiverFull`` if the sender must wait for ``may_send``. ``timeout_s`` is how long it is willing
+        to wait.
         """
 
     @abstractmethod
-    def may_send(self, name: str, has_timeout: bool = True) -> bool:
+    def may_send(self, name: str, timeout_s: float = 0) -> bool:
         """Whether a sender can stop waiting, because ``accept`` would not raise ``ReceiverFull``."""
 
     @abstractmethod
@@ -105,8 +105,8 @@ class TwoWayMachine(PatternMachine[None], ABC):
         """Give a sender credit for the messages that the user has read."""
 
     @abstractmethod
-    def ask_for_confirmation(self, now: float) -> Effects:
-        """Ask the other side for its counters, so that closing need not wait for a heartbeat."""
+    def begin_closing(self, now: float) -> Effects:
+        """Send the queued messages, and ask for the counters, so that closing need not wait for a heartbeat."""
 
     @abstractmethod
     def is_flushed(self) -> bool:
@@ -141,17 +141,24 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self.losses.report(now)
         return ()
 
+    def _may_queue(self, session: HubSession, timeout_s: float) -> bool:
+        """Whether to accept a message for a receiver that is full."""
+        if len(session.queued) < self._limits.queued:
+            return True
+        # A sender that does not wait cannot deadlock.
+        return timeout_s > 0 and session.queues_to_avoid_deadlock()
+
     def _deliver(self, now: float, session: HubSession, body: Frames, size_bytes: int) -> Effects:
         """Put a received message into the inbox, preceded by a ``ReadMark`` if one is due."""
         total_bytes = session.received_bytes + size_bytes
         if total_bytes >= session.mark_at_bytes:
             # The memory limit is checked only when a mark is due, so it can be exceeded slightly.
-            is_full = session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES
-            if is_full and not self._limits.keeps_all_unread:
+            if session.unread_memory_bytes() > MAX_UNREAD_BYTES and not self._limits.keeps_all_unread:
+                session.dropped += 1
                 session.received += 1
                 return self.drop(now, session.name, _TOO_MANY_UNREAD)
             session.mark_at_bytes = total_bytes + CREDIT_STEP_BYTES
-            self.inbox.append(session.name, ReadMark(session, total_bytes))
+            self.inbox.append(session.name, ReadMark(session, total_bytes, session.received - session.dropped + 1))
         name = session.name
         message = PeerMessage(name, body)
         # The message is counted last, so that its sender repeats it if Ctrl-C comes first.

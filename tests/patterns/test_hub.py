@@ -8,6 +8,7 @@ import itertools
 import re
 import signal
 import textwrap
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
@@ -332,26 +333,39 @@ async def test_a_long_send_warns_and_continues_to_wait(is_async, timeout_s, tmp_
         assert await stage.call(peer.receive) == [b"late"]
 
 
-@both_forms
-@pytest.mark.parametrize("side", ["Hub", "HubPeer"])
-@on_event_loop
-async def test_sndhwm_lets_a_hub_send_all_tasks_before_it_collects_the_results(is_async, side, tmp_path):
-    # Each direction has room for 40 of these.
-    tasks = [[b"%d" % number, bytes(100_000)] for number in range(200)]
-    options = {side: {zmq.SNDHWM: 0}}
+@pytest.mark.parametrize(("count", "size"), [(5000, 10), (200, 100_000), (30, 2**21)])
+def test_a_hub_may_send_all_tasks_before_it_collects_the_results(count, size):
+    tasks = [[b"%d" % number, bytes(size)] for number in range(count)]
 
-    async def work():
-        for _ in tasks:
-            await stage.call(peer.send, *await stage.call(peer.receive))
+    def work():
+        with HubPeer(hub.endpoint(), "worker") as peer:
+            for _ in tasks:
+                peer.send(*peer.receive(PATIENCE_S), timeout_s=PATIENCE_S)
 
-    async with staged(is_async, tmp_path) as stage:
-        hub = await stage.open("Hub", ANYWHERE, options=options.get("Hub"))
-        peer = await stage.open("HubPeer", hub.endpoint(), "worker", options=options.get("HubPeer"))
-        stage.background(work())
-        assert await stage.call(hub.receive) == PeerJoined("worker")
+    with Hub(ANYWHERE) as hub, ThreadPoolExecutor() as threads:
+        worker = threads.submit(work)
+        assert hub.receive(PATIENCE_S) == PeerJoined("worker")
         for task in tasks:
-            await stage.call(hub.send, "worker", *task)
-        assert [(await stage.call(hub.receive)).body for _ in tasks] == tasks
+            hub.send("worker", *task, timeout_s=PATIENCE_S)
+        assert [hub.receive(PATIENCE_S).body for _ in tasks] == tasks
+        worker.result()
+
+
+@on_event_loop
+async def test_both_sides_may_send_before_they_read(tmp_path):
+    messages = [[b"%d" % number] for number in range(3000)]
+
+    async def send_all(send):
+        for message in messages:
+            await send(*message)
+
+    async with staged(True, tmp_path) as stage:
+        hub = await stage.open("Hub", ANYWHERE)
+        peer = await stage.open("HubPeer", hub.endpoint(), "worker")
+        assert await hub.receive() == PeerJoined("worker")
+        await asyncio.gather(send_all(partial(hub.send, "worker")), send_all(peer.send))
+        assert [(await hub.receive()).body for _ in messages] == messages
+        assert [await peer.receive() for _ in messages] == messages
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, 4), ({zmq.RCVHWM: 0}, 10), ({zmq.RCVHWM: 7}, 4)])

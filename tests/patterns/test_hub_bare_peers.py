@@ -19,7 +19,7 @@ from zmesh.patterns.machine.connections.linger import LingerWatch
 from zmesh.patterns.machine.loss_reporter import LossReporter
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
-FOR_BARE_PEERS = {"bare_heartbeats": False, "pulse": Pulse(0.02, PATIENCE_S)}
+FOR_BARE_PEERS = {"pulse": Pulse(0.02, PATIENCE_S)}
 
 
 def connect(stage, hub, kind, routing_id, options=None):

@@ -11,7 +11,7 @@ import pytest
 from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSilent, Pulse, Refused
 from zmesh.patterns.hub.hub_machine import HubMachine
 from zmesh.patterns.hub.peer_machine import HubPeerMachine
-from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark
+from zmesh.patterns.hub.session import DATA, HELLO, MARKER, ReadMark
 from zmesh.patterns.hub.two_way import DEFAULT_LIMITS, SOCKET, QueueLimits
 from zmesh.patterns.machine.protocol import ReceiverFull, ReopenSocket, SendMessage
 
@@ -59,8 +59,8 @@ class Pair:
                 machine.unroutable(self.now, SOCKET, effect.frames[0])
                 machine.unsent(self.now, SOCKET, effect.frames)
 
-    def send(self, machine, *body, has_timeout=True):
-        if frames := machine.accept("rover", body, has_timeout):
+    def send(self, machine, *body, timeout_s=0):
+        if frames := machine.accept("rover", body, timeout_s):
             self.perform(machine, [SendMessage(SOCKET, frames)])
 
     def deliver(self, machine):
@@ -232,15 +232,15 @@ def test_rcvhwm_keeps_more_unread_messages_of_a_bare_dealer(keeps_all, kept, cap
     assert ("options={zmq.RCVHWM: 0}" in caplog.text) == (kept < 300)
 
 
-def count_accepted(pair, machine, frame, has_timeout):
+def count_accepted(pair, machine, frame, timeout_s):
     """Send numbered messages until the sender would have to wait."""
     count = 0
-    while machine.may_send("rover", has_timeout):
-        assert count < 10_000
-        pair.send(machine, b"%d" % count, frame, has_timeout=has_timeout)
+    while machine.may_send("rover", timeout_s):
+        assert count < 300_000
+        pair.send(machine, b"%d" % count, frame, timeout_s=timeout_s)
         count += 1
     with pytest.raises(ReceiverFull):
-        pair.send(machine, frame, has_timeout=has_timeout)
+        pair.send(machine, frame, timeout_s=timeout_s)
     return count
 
 
@@ -256,10 +256,10 @@ def read_numbers(pair, machine, seconds):
 def test_a_send_without_a_timeout_stops_waiting_when_its_peer_is_silent(pair, frame, window, more):
     for _ in range(2):
         pair.is_cut = True
-        assert count_accepted(pair, pair.hub, frame, has_timeout=False) == window
+        assert count_accepted(pair, pair.hub, frame, timeout_s=math.inf) == window
         pair.run(3)
-        assert count_accepted(pair, pair.hub, frame, has_timeout=True) == 0
-        assert count_accepted(pair, pair.hub, frame, has_timeout=False) == more
+        assert count_accepted(pair, pair.hub, frame, timeout_s=0) == 0
+        assert count_accepted(pair, pair.hub, frame, timeout_s=math.inf) == more
         assert pair.read(pair.hub) == [PeerSilent("rover")]
         pair.is_cut = False
         assert read_numbers(pair, pair.peer, 15) == [*range(window), *range(more)]
@@ -269,12 +269,68 @@ def test_a_send_without_a_timeout_stops_waiting_when_its_peer_is_silent(pair, fr
         pair.read(pair.hub)
 
 
+def fill_inbox(pair, sender):
+    count_accepted(pair, sender, MEBIBYTE, timeout_s=0)
+    pair.run(0.25)
+
+
+def sides_of(pair, side):
+    return (pair.hub, pair.peer) if side == "hub" else (pair.peer, pair.hub)
+
+
+@pytest.mark.parametrize("side", ["hub", "peer"])
+@pytest.mark.parametrize("timeout_s", [0.1, math.inf])
+@pytest.mark.parametrize("size", [3000, 70_000, 2**20, 5 * 2**20])
+def test_a_sender_queues_64_mib_only_while_its_own_inbox_is_full(pair, side, timeout_s, size):
+    sender, receiver = sides_of(pair, side)
+    frame = bytes(size)
+    window = count_accepted(pair, sender, frame, timeout_s)
+    assert window * size <= 4 * 2**20 + size
+    fill_inbox(pair, receiver)
+    assert count_accepted(pair, sender, frame, timeout_s=0) == 0
+    more = count_accepted(pair, sender, frame, timeout_s)
+    assert 58 * 2**20 <= more * size <= 64 * 2**20 + size
+    assert read_numbers(pair, receiver, 50) == [*range(window), *range(more)]
+    pair.read(sender)
+    assert count_accepted(pair, sender, frame, timeout_s) <= window
+
+
+@pytest.mark.parametrize("side", ["hub", "peer"])
+@pytest.mark.parametrize("size", [0, 3000, 2**20, 60 * 2**20])
+def test_a_side_that_closes_sends_its_whole_queue_although_nobody_reads(pair, side, size):
+    sender, receiver = sides_of(pair, side)
+    frame = bytes(size)
+    window = count_accepted(pair, sender, frame, math.inf)
+    fill_inbox(pair, receiver)
+    more = count_accepted(pair, sender, frame, math.inf)
+    pair.perform(sender, sender.begin_closing(pair.now))
+    pair.run(0.25)
+    assert sender.is_flushed()
+    assert read_numbers(pair, receiver, 1) == [*range(window), *range(more)]
+
+
+def test_closing_waits_for_credit_if_the_queue_would_not_fit_into_the_inbox():
+    pair = Pair(limits=QueueLimits(queued=math.inf))
+    pair.run(1)
+    for number in range(400):
+        pair.send(pair.peer, b"%d" % number, MEBIBYTE)
+    pair.perform(pair.peer, pair.peer.begin_closing(pair.now))
+    assert read_numbers(pair, pair.hub, 100) == list(range(400))
+
+
+def test_the_unread_messages_of_a_peer_that_ignores_its_window_are_limited(pair):
+    frame = bytes(10_000)
+    for _ in range(30_000):
+        pair.hub.receive(pair.now, SOCKET, [pair.routing_id, DATA, frame])
+    assert 250 * 2**20 < len(pair.read(pair.hub)) * (10_000 + 256) < 258 * 2**20
+
+
 @pytest.mark.parametrize("limit", [1, 7, 30])
 def test_sndhwm_queues_that_many_messages_for_a_full_receiver(limit):
     pair = Pair(limits=QueueLimits(queued=limit))
     pair.run(1)
     for sender, receiver in [(pair.hub, pair.peer), (pair.peer, pair.hub)]:
-        assert count_accepted(pair, sender, MEBIBYTE, has_timeout=True) == 4 + limit
+        assert count_accepted(pair, sender, MEBIBYTE, timeout_s=0) == 4 + limit
         pair.run(2)
         assert not sender.is_flushed()
         assert read_numbers(pair, receiver, 1) == [0, 1, 2, 3]
@@ -307,10 +363,10 @@ def test_queued_messages_arrive_once_and_in_order_across_reconnects():
 def test_queued_messages_go_to_a_restarted_hub_or_count_as_lost(caplog):
     pair = Pair(limits=QueueLimits(queued=6))
     pair.run(1)
-    assert count_accepted(pair, pair.peer, MEBIBYTE, has_timeout=True) == 10
+    assert count_accepted(pair, pair.peer, MEBIBYTE, timeout_s=0) == 10
     pair.start_hub()
     assert read_numbers(pair, pair.hub, 10) == list(range(10))
-    assert count_accepted(pair, pair.hub, MEBIBYTE, has_timeout=True) == 10
+    assert count_accepted(pair, pair.hub, MEBIBYTE, timeout_s=0) == 10
     pair.run(2)
     pair.start_peer()
     pair.run(1)
@@ -375,6 +431,13 @@ def test_a_bare_peer_without_heartbeats_is_never_silent_until_it_sends_one():
     assert hub.present() == ["worker"]
     hub.unsent(10, SOCKET, hub.accept("worker", [b""]))
     assert SendMessage(SOCKET, (b"worker", b"")) in hub.handle_timeout(11)
+
+
+def test_a_bare_peer_that_sends_nothing_is_silent_and_gets_no_heartbeats(pair):
+    pair.hub.receive(pair.now, SOCKET, [b"worker", b"ready"])
+    for now in range(2, 10):
+        assert all(effect.frames[0] != b"worker" for effect in pair.hub.handle_timeout(now))
+        assert ("worker" in pair.hub.present()) == (now < 4)
 
 
 def test_both_machines_survive_garbage():
