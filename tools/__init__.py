@@ -13,6 +13,8 @@ it execute the command itself.
 - ``node.py``: ``zmesh-node``.
 - ``node_prompt.py``: the prompt of ``zmesh-node``.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
+- ``node_clock.py``: waits while the clock is earlier than the machine's certificate.
+- ``systemd.py``: reports the node's state to systemd.
 - ``node_lifecycle.py``: the startup and shutdown of user code.
 - ``hang_watchdog.py``: interrupts user code that blocks the event loop for too long.
 - ``shutdown_watchdog.py``: ends a process whose shutdown hangs in user code.

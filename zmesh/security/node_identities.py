@@ -743,6 +743,16 @@ class NodeIssuer:
         """Whether this machine has a CA-issued certificate that is valid at the time ``at_ms``."""
         return any(self._is_valid(name, at_ms) for name in self.own_names())
 
+    def describe_early_clock(self, now_ms: int) -> str:
+        """Explain that a CA-issued certificate of this machine is not valid yet, or return ""."""
+        for node in filter(None, map(self._nodes.load, self.own_names())):
+            try:
+                self._verifier.verify(node.certificate, now_ms, node.keys.curve_public)
+            except CertificateRefused as refusal:
+                if refusal.reason_code is RefusalReason.NOT_YET_VALID:
+                    return str(refusal)
+        return ""
+
     def _candidates(self, node_id: str | None, now_ms: int) -> Iterator[str]:
         """Yield the names that a starting node should try, in order."""
         if node_id is not None:

@@ -1,0 +1,17 @@
+"""Reports the state of ``zmesh-node`` to systemd, for services with ``Type=notify``: see sd_notify(3)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+
+from zmesh.base.system import abstract_address
+
+
+def notify_systemd(state: str) -> None:
+    """Send assignments such as "READY=1", one per line. Does nothing unless systemd started the program."""
+    address = os.environ.get("NOTIFY_SOCKET", "")
+    if address:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notice, contextlib.suppress(OSError):
+            notice.sendto(state.encode(), abstract_address(address[1:]) if address[0] == "@" else address)
