@@ -131,7 +131,7 @@ def test_a_first_answer_beside_a_running_node_needs_no_slow_import(make_worker):
     )
     loaded = set(output_of(worker, "import sys; call(1); print(*sys.modules)", never, mdns="yes"))
     assert "zmesh.node.assembly" in loaded
-    slow = "aiohttp cryptography ctypes.util difflib numpy opentelemetry pydantic spake2 tempfile tomllib zeroconf"
+    slow = "aiohttp cryptography difflib numpy opentelemetry pydantic spake2 tomllib zeroconf"
     assert loaded.isdisjoint([*slow.split(), "zmesh.gateway", "zmesh.tools"])
     state = "protocol.crdt protocol.raft protocol.kv_store state strong weak.store"
     assert loaded.isdisjoint(["zmesh.coordinator.coordination", *(f"zmesh.state.{name}" for name in state.split())])

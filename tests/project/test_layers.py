@@ -50,6 +50,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "base/process": frozenset({"*", "uvloop"}),
     "base/records.py": PROTOCOL,
     "base/sqlite": frozenset({"*", "msgspec", "sqlcipher3"}),
+    "base/system/network_interfaces.py": frozenset({"*", "ifaddr", "msgspec"}),
     "base/version.py": PURE,
     "base/wildcards.py": PURE | {"msgspec"},
     "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),

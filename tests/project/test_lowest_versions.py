@@ -29,7 +29,7 @@ TESTS_BY_DEPENDENCY = {
     "sqlcipher3": "tools/commands/test_state_commands.py::test_what_a_stopped_node_has_stored_is_encrypted",
     "watchfiles": "tools/workers/test_supervisor.py::test_reload_follows_the_source_and_survives_a_syntax_error",
     "websockets": "gateway/websocket/test_websocket.py::test_a_client_asks_sends_and_shares",
-    "zeroconf": "registry/discovery/test_mdns.py::test_two_nodes_of_one_machine_find_each_other",
+    "ifaddr zeroconf": "registry/discovery/test_mdns.py::test_two_nodes_of_one_machine_find_each_other",
 }
 
 

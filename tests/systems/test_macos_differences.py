@@ -17,7 +17,7 @@ from zmesh.base.process import hidden_conflicts
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.hidden_conflicts import create_listener, has_hidden_conflict
 from zmesh.base.system import bind_privately, is_unresponsive, network_interfaces, socket_path
-from zmesh.base.system.network_interfaces import mdns_host_names
+from zmesh.base.system.network_interfaces import InterfaceAddress, mdns_host_names
 from zmesh.errors import AddressInUse
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.patterns.gap_detection import NumberedPublisher
@@ -33,7 +33,7 @@ def macos(monkeypatch):
 @pytest.mark.parametrize(("host", "conflicts"), [("0.0.0.0", True), ("*", True), ("::", False)])
 @pytest.mark.parametrize("other", ["127.0.0.1", "127.0.0.3"])
 def test_a_listener_at_an_overlapping_address_is_a_conflict(macos, monkeypatch, other, host, conflicts):
-    monkeypatch.setattr(network_interfaces, "list_addresses", lambda: [("127.0.0.3", "en0")])
+    monkeypatch.setattr(network_interfaces, "list_addresses", lambda: [InterfaceAddress("127.0.0.3", "en0")])
     port = free_port()
     assert not has_hidden_conflict(host, port)
     with socket.create_server((other, port)):

@@ -22,7 +22,7 @@ import pytest
 from zmesh.base.sqlite.files import SETTINGS, connect
 from zmesh.base.system import READABLE, WRITABLE, PeerProcess, raise_file_limit
 from zmesh.base.system import posix as system
-from zmesh.base.system.network_interfaces import LOOPBACK, POINT_TO_POINT, family_of, is_useful
+from zmesh.base.system.network_interfaces import LOOPBACK, POINT_TO_POINT, InterfaceAddress
 from zmesh.registry.discovery import addresses
 from zmesh.transport.tls import ListenerContext
 
@@ -144,17 +144,17 @@ def test_programs_of_one_machine_agree_on_its_id_without_proc(library: dict[str,
 
     here = addresses.read_machine_id()
     assert addresses.read_machine_id() == here
-    monkeypatch.setattr(addresses, "first_card", lambda: b"another card")
+    monkeypatch.setattr(addresses, "usable_addresses", lambda: ["203.0.113.9"])
     assert addresses.read_machine_id() != here
     library["sysctlbyname"] = sysctlbyname
     assert system.boot_identity() == b"A" * 36
 
 
 def test_the_addresses_of_a_mac_are_understood() -> None:
-    assert [family_of(bytes(pair)) for pair in ((2, 0), (0, 10), (16, 2), (28, 30))] == [2, 10, 2, 30]
     found = [("fe80::1", "lo0", LOOPBACK), ("fe80::2", "utun0", POINT_TO_POINT), ("fe80::3", "awdl0", 0)]
     useful = [("::1", "lo0", LOOPBACK), ("100.64.0.1", "utun3", POINT_TO_POINT), ("fe80::4", "en0", 0)]
-    assert [each for each in found + useful if is_useful(*each)] == useful
+    listed = [InterfaceAddress(host, name, flags=flags) for host, name, flags in found + useful]
+    assert [each.host for each in listed if not each.leads_nowhere] == [host for host, _, _ in useful]
 
 
 def test_an_infinite_limit_of_files_becomes_one_that_macos_accepts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,7 @@ from tests.support.namespaces import Machine, MachineFactory
 from zmesh.base.config import parse_advertised
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.system.network_interfaces import InterfaceAddress
 from zmesh.errors import ConfigurationError
 from zmesh.registry.discovery import addresses
 from zmesh.registry.discovery.addresses import (
@@ -128,8 +129,8 @@ def test_of_too_many_addresses_each_real_network_keeps_one() -> None:
 
 
 def test_a_machine_with_many_addresses_announces_no_more_than_peers_accept(monkeypatch) -> None:
-    found = [(f"10.0.0.{each}", "eth0") for each in range(30)]
-    monkeypatch.setattr("zmesh.registry.discovery.addresses.list_addresses", lambda **_: found)
+    found = [InterfaceAddress(f"10.0.0.{each}", "eth0") for each in range(30)]
+    monkeypatch.setattr("zmesh.registry.discovery.addresses.list_addresses", lambda: found)
     assert len(advertised_hosts("*")) == 16
 
 

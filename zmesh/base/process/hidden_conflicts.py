@@ -46,7 +46,7 @@ def _overlapping_addresses(host: str) -> Iterator[str]:
 
     addresses = ["127.0.0.1", "::1"]
     with suppress(OSError):
-        addresses += [address for address, _ in list_addresses()]
+        addresses += [address.host for address in list_addresses()]
     for address in dict.fromkeys(addresses):
         wildcard = "::" if ":" in address else "0.0.0.0"
         if host in ("*", wildcard):

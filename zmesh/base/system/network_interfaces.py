@@ -1,120 +1,131 @@
-"""The addresses of this machine's network interfaces, by getifaddrs(3), and notifications of their changes.
-
-The package ``ifaddr`` does the same, but importing it runs ``ldconfig``, which delays the start of every program.
-"""
+"""The addresses of this machine's network interfaces, and notifications of their changes."""
 
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import errno
 import os
 import socket
+import struct
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from zmesh.base.process.threads import in_thread
 from zmesh.base.system import interface_change_socket
 
+if TYPE_CHECKING:
+    import ifaddr
+
 POLL_INTERVAL_S: Final = 1.0
 # The macOS command ``scutil`` normally answers within milliseconds.
 SCUTIL_TIMEOUT_S: Final = 5.0
-# This table gives the offset and the length of the address within a ``struct sockaddr``, for each address family.
-ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
 # These flags of an interface have the same values on Linux and macOS.
-BROADCAST = 0x2
-LOOPBACK = 0x8
-POINT_TO_POINT = 0x10
-RUNNING = 0x40
-# This many bytes of a link-layer ``struct sockaddr`` include the interface's index and its hardware address.
-LINK_ADDRESS_BYTES: Final = 18
+LOOPBACK: Final = 0x8
+POINT_TO_POINT: Final = 0x10
+RUNNING: Final = 0x40
+# The following flag, and the ``ioctl`` that reads the flags, differ.
+MULTICAST: Final = 0x1000 if sys.platform == "linux" else 0x8000
+SIOCGIFFLAGS: Final = 0x8913 if sys.platform == "linux" else 0xC0206911
+# A ``struct ifreq``, with the interface's name and its flags.
+_FLAGS_REQUEST: Final = struct.Struct("16sH22x")
 # A Mac uses interfaces with these prefixes for AirDrop and for its own chips.
 APPLE_INTERNAL_PREFIXES: Final = ("awdl", "llw", "anpi")
 
 
-class _InterfaceEntry(ctypes.Structure):
-    """The beginning of ``struct ifaddrs``."""
+class InterfaceAddress(Struct, frozen=True):
+    """An IP address of this machine, and the state of its interface."""
 
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )
+    # The address. A link-local IPv6 address has its zone, as in ``fe80::1%eth0``.
+    host: str
+    # The name that users see, such as "eth0" or "Wi-Fi".
+    interface: str
+    # The interface's index. An interface that is created again gets a new one.
+    index: int = 0
+    flags: int = RUNNING
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the interface is up, and has a link."""
+        return bool(self.flags & RUNNING)
+
+    @property
+    def has_multicast(self) -> bool:
+        """False for a tunnel that carries only unicast, such as WireGuard's."""
+        return bool(self.flags & MULTICAST or not self.flags & POINT_TO_POINT)
+
+    @property
+    def leads_nowhere(self) -> bool:
+        """Whether this is a link-local address that no other machine can reach. A Mac has a dozen of them."""
+        is_internal = self.flags & (LOOPBACK | POINT_TO_POINT) or self.interface.startswith(APPLE_INTERNAL_PREFIXES)
+        return bool(is_internal) and self.host.startswith("fe80:")
 
 
-def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
-    """Yield ``(address family, entry)`` for each entry that has an address. Raises ``OSError``.
+def list_addresses() -> list[InterfaceAddress]:
+    """List the addresses that a socket can use now, grouped by interface. Raises ``OSError``."""
+    # Importing ifaddr runs ``ldconfig``, which a program that lists no interfaces should not wait for.
+    import ifaddr
 
-    Do not keep an entry: it points into memory that is freed when the iteration ends.
-    """
-    library = ctypes.CDLL(None, use_errno=True)
-    first = ctypes.c_void_p()
-    if library.getifaddrs(ctypes.byref(first)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     try:
-        pointer = first.value
-        while pointer:
-            entry = _InterfaceEntry.from_address(pointer)
-            if entry.address:
-                yield family_of(ctypes.string_at(entry.address, 2)), entry
-            pointer = entry.next
-    finally:
-        library.freeifaddrs(first)
+        adapters = ifaddr.get_adapters()
+    except ValueError as error:
+        # The name of an interface is not UTF-8, or its netmask is not a prefix.
+        raise OSError(errno.EINVAL, f"cannot list the network interfaces: {error}") from error
+    found = []
+    for adapter in adapters:
+        flags = _read_flags(adapter.name)
+        for ip in adapter.ips:
+            address = InterfaceAddress(_host_of(ip), ip.nice_name, adapter.index or 0, flags)
+            if not address.leads_nowhere and not _is_tentative(ip):
+                found.append(address)
+    return found
 
 
-def family_of(beginning: bytes) -> int:
-    """Read the address family from the first two bytes of a ``struct sockaddr``.
+def _host_of(ip: ifaddr.IP) -> str:
+    if isinstance(ip.ip, str):
+        return ip.ip
+    host, _, scope_id = ip.ip
+    if not host.startswith("fe80:"):
+        return host
+    # Windows accepts only a number as the zone.
+    zone = scope_id if sys.platform == "win32" else ip.nice_name
+    return f"{host}%{zone}"
 
-    On Linux, the family takes both bytes. On macOS, the first byte is a length, and the second is the family.
+
+def _read_flags(interface: str) -> int:
+    """The flags of an interface, which ifaddr does not report. If they are unknown, the interface counts as running."""
+    if sys.platform != "win32":
+        import fcntl
+
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            answer = fcntl.ioctl(probe, SIOCGIFFLAGS, _FLAGS_REQUEST.pack(interface.encode(), 0))
+            _, flags = _FLAGS_REQUEST.unpack(answer)
+            return int(flags)
+    return RUNNING
+
+
+def _is_tentative(ip: ifaddr.IP) -> bool:
+    """Whether an address cannot be bound, because it has not passed duplicate address detection (RFC 4862).
+
+    That takes a second or two for a new IPv6 address. On Windows, it also applies to IPv4, and the addresses of an
+    adapter without a link stay tentative.
     """
-    # Each family fits into one byte, so the second byte is zero on a little-endian Linux.
-    return beginning[1] or beginning[0]
+    if isinstance(ip.ip, str):
+        return sys.platform == "win32" and _is_unavailable(socket.AF_INET, (ip.ip, 0))
+    host, flow_info, scope_id = ip.ip
+    return _is_unavailable(socket.AF_INET6, (host, 0, flow_info, scope_id))
 
 
-def is_useful(host: str, interface: str, flags: int) -> bool:
-    """False for a link-local address at which no other machine can reach this one.
-
-    A Mac has a dozen such addresses, which would crowd out the useful ones.
-    """
-    leads_nowhere = flags & (LOOPBACK | POINT_TO_POINT) or interface.startswith(APPLE_INTERNAL_PREFIXES)
-    return not (leads_nowhere and host.startswith("fe80:"))
-
-
-def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
-    """List ``(IP address, interface name)`` pairs, grouped by interface. Raises ``OSError``.
-
-    With ``are_connected``, only the interfaces that are running are included.
-    """
-    if sys.platform == "win32":
-        from zmesh.base.system.windows.adapters import adapter_addresses
-
-        return adapter_addresses(are_connected=are_connected)
-    found: dict[str, list[str]] = {}
-    for family, entry in _entries():
-        if are_connected and not entry.flags & RUNNING:
-            continue
-        if family in ADDRESS_SPANS:
-            offset, length = ADDRESS_SPANS[family]
-            host = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
-            name = os.fsdecode(entry.name)
-            if is_useful(host, name, entry.flags):
-                found.setdefault(name, []).append(host)
-    return [(host, name) for name, hosts in found.items() for host in hosts]
-
-
-def first_card() -> bytes:
-    """Bytes that contain the address of the first network card; empty without a card. Raises ``OSError``."""
-    # The result only serves to tell machines apart, so the hardware address need not be parsed out of it.
-    cards = [
-        ctypes.string_at(entry.address, LINK_ADDRESS_BYTES)
-        for family, entry in _entries()
-        if family not in ADDRESS_SPANS and entry.flags & BROADCAST
-    ]
-    return cards[0] if cards else b""
+def _is_unavailable(family: int, address: tuple[str | int, ...]) -> bool:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind(address)
+    except OSError as error:
+        # Any other error says nothing about the address.
+        return error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    return False
 
 
 class InterfaceChanges:
@@ -122,7 +133,7 @@ class InterfaceChanges:
 
     def __init__(self) -> None:
         self._socket = interface_change_socket()
-        self._last_polled: list[tuple[str, str]] = []
+        self._last_polled: list[InterfaceAddress] = []
 
     async def wait(self, timeout_s: float) -> None:
         """Wait for a change since the last call, or for the timeout. Returns at once if changes are undetectable."""
@@ -147,7 +158,7 @@ class InterfaceChanges:
         """Return once the addresses differ. Windows lists them so slowly that polling on the loop would stall it."""
         previous = self._last_polled
         while True:
-            self._last_polled = await in_thread(partial(list_addresses, are_connected=True))
+            self._last_polled = await in_thread(list_addresses)
             if self._last_polled != previous:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)

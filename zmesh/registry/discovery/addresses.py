@@ -33,7 +33,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import look_up
 from zmesh.base.records import MAX_HOSTS
 from zmesh.base.system import boot_identity
-from zmesh.base.system.network_interfaces import InterfaceChanges, first_card, list_addresses
+from zmesh.base.system.network_interfaces import InterfaceChanges, list_addresses
 from zmesh.errors import ConfigurationError
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
@@ -80,12 +80,7 @@ def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
 
     By default this includes disconnected interfaces, because they are an alternative if another link fails.
     """
-    addresses = {}
-    for host, name in list_addresses(are_connected=are_connected):
-        needs_zone = ":" in host and "%" not in host and ipaddress.ip_address(host).is_link_local
-        address = f"{host}%{name}" if needs_zone else host
-        addresses[address] = name
-    return addresses
+    return {each.host: each.interface for each in list_addresses() if each.is_connected or not are_connected}
 
 
 def best_first(addresses: Iterable[str]) -> list[str]:
@@ -310,8 +305,8 @@ def machine_id() -> str:
     """16 hexadecimal digits, equal for processes that share a loopback interface, and for no others.
 
     It is a hash of the kernel's boot id and the network namespace. So containers have different ones, it changes at
-    reboot, and tells nothing about the machine. Where these cannot be read, the host's name and its first network
-    card are used instead.
+    reboot, and tells nothing about the machine. Where these cannot be read, the host's name and its best address
+    are used instead.
     """
     return _MACHINE_ID
 
@@ -319,7 +314,7 @@ def machine_id() -> str:
 def read_machine_id() -> str:
     """Compute the value of ``machine_id``."""
     try:
-        seed = boot_identity() or os.fsencode(socket.gethostname()) + first_card()
+        seed = boot_identity() or os.fsencode(f"{socket.gethostname()} {usable_addresses()[:1]}")
     except OSError:
         seed = os.urandom(16)
     return hashlib.blake2b(seed, digest_size=8, person=b"zmesh machine").hexdigest()

@@ -6,7 +6,6 @@ These modules call the Windows API, and can be imported only on Windows:
     files.py           private files, locks and durable renames
     security.py        the current user, and the security descriptors of files
     sockets.py         polling, listeners, and private sockets
-    adapters.py        the addresses of the network adapters
     processes.py       job objects, and a substitute for ``exec``
     console.py         standard input and output
 
