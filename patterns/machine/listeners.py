@@ -15,14 +15,8 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.bounded import BoundedTable
-from zmesh.base.system import (
-    HAS_UNIX_SOCKETS,
-    duplicate_socket,
-    lock_file,
-    open_descriptors,
-    register_at_fork,
-    unlock_file,
-)
+from zmesh.base.system import HAS_UNIX_SOCKETS, lock_file, open_descriptors, register_at_fork, unlock_file
+from zmesh.base.system.borrowed_sockets import duplicate_socket
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections import deque
 from contextlib import suppress
 from typing import Final
 
 from zmesh.base.system import tcp_counters
+from zmesh.base.system.borrowed_sockets import DuplicateSocket
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.protocol import Frames
 
@@ -33,7 +33,7 @@ class LossCounter:
 
     def __init__(self) -> None:
         # Duplicate descriptors keep the kernel's counters readable after ZeroMQ has closed its own.
-        self._connections: dict[int, socket.socket] = {}
+        self._connections: dict[int, DuplicateSocket] = {}
         # For each connection, this many acknowledged bytes have been accounted for.
         self._acknowledged_bytes: dict[int, int] = {}
         # These are the sizes of the unacknowledged messages, oldest first.

@@ -7,14 +7,14 @@ still moving. This works with any peer, and needs no change to any protocol.
 
 from __future__ import annotations
 
-import _socket
 import socket
 import struct
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.system import TcpCounters, duplicate_socket, tcp_counters
+from zmesh.base.system import TcpCounters, tcp_counters
+from zmesh.base.system.borrowed_sockets import BorrowedSocket, DuplicateSocket, borrow_socket, duplicate_socket
 from zmesh.patterns.machine.interruptions import suppress_system_errors
 from zmesh.patterns.machine.protocol import Progress
 
@@ -65,25 +65,19 @@ class TrafficMeter:
 
     def _inspect(self) -> tuple[bool, TcpCounters | None]:
         """Return whether the descriptor still belongs to the connection, and if so, its counters."""
-        # A wrapper that is dropped before ``detach`` closes ZeroMQ's descriptor, and ZeroMQ then aborts the process.
-        # Ctrl-C can drop the result of a call, so the wrapper gets the descriptor only inside the ``try`` block.
-        borrowed = _socket.socket.__new__(_socket.socket)
-        try:
-            with suppress_system_errors(), suppress(ValueError):
-                _socket.socket.__init__(borrowed, fileno=self._descriptor)
-                if self._is_same_connection(borrowed):
-                    return True, tcp_counters(borrowed)
-            return False, None
-        finally:
-            borrowed.detach()
+        with suppress_system_errors():
+            borrowed = borrow_socket(self._descriptor)
+            if self._is_same_connection(borrowed):
+                return True, tcp_counters(borrowed)
+        return False, None
 
-    def _is_same_connection(self, borrowed: _socket.socket) -> bool:
+    def _is_same_connection(self, borrowed: BorrowedSocket) -> bool:
         peer_address = borrowed.getpeername()
         if self._peer_address is None:
             self._peer_address = peer_address
         return bool(peer_address == self._peer_address)
 
-    def duplicate(self) -> socket.socket:
+    def duplicate(self) -> DuplicateSocket:
         """Return a socket for the connection, which the caller must close. Raises ``OSError`` if it has ended."""
         self.read()  # The first read records ``_peer_address``.
         connection = duplicate_socket(self._descriptor)

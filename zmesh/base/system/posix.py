@@ -149,7 +149,7 @@ _DROP_SYN: Final = (
 )
 
 
-def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
+def drop_connection_requests(listener: Any, *, is_on: bool) -> None:
     """Make a TCP listener ignore new connections, or accept them again. Does nothing on other systems than Linux."""
     if sys.platform != "linux":
         return
@@ -212,7 +212,7 @@ def reports_unanswered_probes() -> bool:
     return hasattr(socket, "TCP_INFO") and sys.platform == "linux"
 
 
-def limit_probe_interval(connection: socket.socket, interval_s: float) -> None:
+def limit_probe_interval(connection: Any, interval_s: float) -> None:
     """Limit the backoff of TCP's retransmissions and window probes. This has an effect only since Linux 6.15."""
     if sys.platform == "linux":
         with suppress(OSError):
@@ -844,29 +844,6 @@ def open_descriptors() -> list[int]:
             os.get_inheritable(descriptor)
             found.append(descriptor)
     return found
-
-
-def socket_at(descriptor: int) -> socket.socket:
-    """Wrap a descriptor in a socket object that owns it.
-
-    Where Python allows it, the descriptor keeps its blocking mode, even if ``socket.setdefaulttimeout`` was called.
-    """
-    return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
-
-
-def duplicate_socket(descriptor: int) -> socket.socket:
-    """Duplicate a socket's descriptor. Raises ``OSError`` if it is not a socket.
-
-    Other files must not be duplicated: closing the duplicate would release this process's POSIX locks on the file.
-    """
-    if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-        raise OSError("not a socket")
-    duplicate = os.dup(descriptor)
-    try:
-        return socket_at(duplicate)
-    except OSError:
-        os.close(duplicate)
-        raise
 
 
 def is_output_of_container(status: os.stat_result) -> bool:

@@ -166,14 +166,6 @@ def listen_exclusively(address: tuple[Any, ...], family: int, backlog: int, is_d
     return listener
 
 
-def socket_at(descriptor: int) -> socket.socket:
-    return socket.socket(fileno=descriptor)
-
-
-def duplicate_socket(descriptor: int) -> socket.socket:
-    return socket_at(socket.dup(descriptor))
-
-
 # -- private sockets ---------------------------------------------------------------------------------------------------
 # A private socket connects only processes of one user. In place of a Unix socket, Windows uses TCP over loopback.
 # At the socket's path, the listener keeps a private file with its loopback port and its secret. It locks that file, so
