@@ -185,6 +185,7 @@ crashes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.crashes restarts --seed 7 --seeds 2 --named
 	$(BIN)/python -m tests.crashes restarts --seed 10 --together
 	$(BIN)/python -m tests.patterns.checkers --seeds 100
+	$(BIN)/python -m tests.patterns.checkers --seeds 100 --defaults
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example
 # `make replay SUBJECTS=membership FIRST=20 SEEDS=20 REPLAYS=100`.

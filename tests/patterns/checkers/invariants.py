@@ -13,10 +13,13 @@ MIB = 1024 * 1024
 PATIENCE_S = 30.0
 # A process may fill a queue and a backlog of about 32 MiB each. The rest allows for the allocator and a busy machine.
 MAX_GROWTH_BYTES = 144 * MIB
+# With default arguments, a queue may hold this much in addition.
+DEFAULT_QUEUE_BYTES = 256 * MIB
 
 
 class Invariant(enum.Enum):
     RESULTS = "no wrong result"
+    ONCE = "healthy work runs once"
     MEMORY = "bounded memory"
     PROGRESS = "progress"
     LOSSES = "each loss is reported"
@@ -46,8 +49,8 @@ def require_equal(actual: object, expected: object) -> None:
         fail(Invariant.RESULTS, f"got {actual!r:.200} instead of {expected!r:.200}")
 
 
-def require_bounded(name: str, growth_bytes: int) -> None:
-    require(growth_bytes <= MAX_GROWTH_BYTES, Invariant.MEMORY, f"{name} grew by {growth_bytes // MIB} MiB")
+def require_bounded(name: str, growth_bytes: int, limit_bytes: int) -> None:
+    require(growth_bytes <= limit_bytes, Invariant.MEMORY, f"{name} grew by {growth_bytes // MIB} MiB")
 
 
 def peak_bytes() -> int:

@@ -26,6 +26,8 @@ from tests.patterns.checkers.invariants import peak_bytes
 FLOOD = b"flood"
 SLOW_S = 0.02
 REPORT_INTERVAL_S = 0.02
+# If a request's body begins with this, each run of its handler is recorded.
+RECORDED = b"recorded "
 
 
 @dataclass(frozen=True)
@@ -70,6 +72,11 @@ def part_of(name: bytes, number: int) -> bytes | None:
     return digest * (size_bytes // len(digest) + 1) if number < count else None
 
 
+def runs_file(overload_flag: Path) -> Path:
+    """The file that has a line for each run of a recorded request."""
+    return overload_flag.with_name("runs")
+
+
 def dropped_by(owner: Any) -> int:
     counts = owner.dropped()
     return sum(counts.values()) if isinstance(counts, dict) else counts
@@ -82,16 +89,16 @@ class Handlers:
         self._flood_lock = asyncio.Lock()
 
     def answer(self, request: list[bytes], _token: int = 0) -> list[bytes]:
-        time.sleep(self._work_s(request))
+        time.sleep(self._begin(request))
         return reply_to(request)
 
     async def answer_async(self, request: list[bytes], _token: int = 0) -> list[bytes]:
         if request[0] == FLOOD:
             # Without the lock, a server that runs many handlers at once would never be overloaded.
             async with self._flood_lock:
-                await asyncio.sleep(self._work_s(request))
+                await asyncio.sleep(self._begin(request))
         else:
-            await asyncio.sleep(self._work_s(request))
+            await asyncio.sleep(self._begin(request))
         return reply_to(request)
 
     def stream(self, request: list[bytes]) -> bytes:
@@ -104,7 +111,11 @@ class Handlers:
     def read(self, name: bytes, number: int) -> bytes | None:
         return part_of(name, number)
 
-    def _work_s(self, request: list[bytes]) -> float:
+    def _begin(self, request: list[bytes]) -> float:
+        """Record the run, and return how many seconds it takes."""
+        if request[1].startswith(RECORDED):
+            with runs_file(self._overload_flag).open("ab") as runs:
+                runs.write(request[1] + b"\n")
         if request[0] == FLOOD:
             return SLOW_S if self._overload_flag.exists() else 0
         return int(request[0]) / 1000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import time
 import zlib
 from collections import Counter
@@ -14,16 +15,14 @@ from typing import Any
 
 import zmq
 
-from tests.patterns.checkers.invariants import PATIENCE_S, Invariant, require, require_equal
-from tests.patterns.checkers.programs import FLOOD, SLOW_S, Handlers, part_of, reply_to
+from tests.patterns.checkers.invariants import MIB, PATIENCE_S, Invariant, require, require_equal
+from tests.patterns.checkers.programs import FLOOD, RECORDED, SLOW_S, Handlers, part_of, reply_to, runs_file
 from tests.patterns.checkers.trial import Trial, Workload, configure
 from tests.patterns.peers import free_endpoint, free_endpoint_of_four
 from zmesh.patterns import Limits, Missed, PeerError, RequestTimeout, UsageError, Window
 
-# A flood has 240 MiB, which is far more than ``MAX_GROWTH_BYTES``. Its messages fit into ZeroMQ's queue of 1,000,
-# beyond which a PUB socket drops them without telling anybody.
+# A flood fits into ZeroMQ's queue of 1,000 messages, beyond which a PUB socket drops them without telling anybody.
 FLOOD_MESSAGES = 960
-PADDING_BYTES = 256 * 1024
 BATCH_MESSAGES = 12
 WAITING = 150  # A full queue holds 37 MiB of a flood.
 BACKLOG_BYTES = 16 * 1024 * 1024
@@ -37,7 +36,7 @@ PAUSE_S = 1.0  # A slow client pauses for this long.
 
 async def flood(trial: Trial, send: Callable[[bytes, zmq.Frame], Awaitable[object]]) -> None:
     # All messages share one buffer, so the sender's queue needs no memory.
-    padding = zmq.Frame(bytes(PADDING_BYTES))
+    padding = zmq.Frame(bytes(trial.padding_bytes))
     for number in range(FLOOD_MESSAGES):
         await send(b"%d" % number, padding)
         if number % BATCH_MESSAGES == 0:
@@ -49,7 +48,7 @@ async def flood(trial: Trial, send: Callable[[bytes, zmq.Frame], Awaitable[objec
 
 async def crowd(trial: Trial, endpoint: str, envelope: list[bytes]) -> None:
     """Keep a queue full of requests that an overload option puts aside, until the ordinary clients have succeeded."""
-    stays_connected = not trial.queueing["skip_disconnected"]
+    stays_connected = trial.uses_defaults or not trial.queueing["skip_disconnected"]
     context = trial.stage.stack.enter_context(zmq.Context())
 
     async def send(rounds: Iterable[int]) -> None:
@@ -73,16 +72,47 @@ async def crowd(trial: Trial, endpoint: str, envelope: list[bytes]) -> None:
         sending.cancel()
 
 
-def requests(
-    trial: Trial, ask: Callable[..., Any], endpoint: str, envelope: list[bytes], has_crowd: bool = True
+def slow_requests(trial: Trial, most: int) -> list[list[bytes]]:
+    """Up to ``most`` recorded requests, which keep two workers busy for three to four seconds."""
+    count = trial.random.randint(1, most)
+    work_ms = trial.random.randint(3000, 4000) // math.ceil(count / 2)
+    return [[b"%d" % work_ms, RECORDED + b"%d" % number] for number in range(count)]
+
+
+def require_one_run_each(trial: Trial, recorded: list[list[bytes]]) -> None:
+    runs = runs_file(trial.overload_flag).read_bytes().splitlines()
+    require(len(runs) == len(recorded), Invariant.ONCE, f"{len(recorded)} requests ran as {runs}")
+
+
+async def ask(trial: Trial, client: Any, service: tuple[str, ...], request: list[bytes]) -> None:
+    try:
+        require_equal(await trial.stage.call(client.request, *service, *request), reply_to(request))
+    except RequestTimeout as error:
+        require(not trial.uses_defaults, Invariant.PROGRESS, f"a healthy server's client gave up: {error}")
+        raise
+
+
+async def requests(
+    trial: Trial,
+    open_client: Callable[[], Awaitable[Any]],
+    endpoint: str,
+    envelope: list[bytes],
+    *,
+    service: tuple[str, ...] = (),
+    has_crowd: bool = True,
+    fails_over: bool = False,
 ) -> Workload:
-    """``ask`` makes ordinary requests. A bare socket floods ``endpoint`` with requests in ``envelope``."""
+    """Clients make ordinary requests. A bare socket floods ``endpoint`` with requests in ``envelope``."""
+    ordinary_client = await open_client()
     answered: set[bytes] = set()
     dealer = trial.socket(zmq.DEALER, trial.client_options | {zmq.SNDHWM: 0})
 
-    async def step() -> None:
-        request = trial.request()
-        require_equal(await trial.stage.call(ask, *request), reply_to(request))
+    async def ask_for_slow_work() -> None:
+        # A client that fails over cannot tell a slow server from a dead one, so it may repeat a request.
+        recorded = slow_requests(trial, most=1 if fails_over else 12)
+        await asyncio.gather(*[ask(trial, await open_client(), service, request) for request in recorded])
+        if not fails_over:
+            require_one_run_each(trial, recorded)
 
     async def receive_replies() -> None:
         while True:
@@ -98,14 +128,18 @@ def requests(
         if has_crowd and any(trial.queueing.values()):
             await crowd(trial, endpoint, envelope)
 
+    def step() -> Awaitable[None]:
+        return ask(trial, ordinary_client, service, trial.request())
+
+    if trial.uses_defaults and trial.random.random() < 0.5:
+        return Workload(step, ask_for_slow_work)
     return Workload(step, overload)
 
 
 async def lazy_pirate(trial: Trial) -> Workload:
     endpoint = free_endpoint()
     trial.start("FreelanceServer", endpoint, handler="answer", waiting=WAITING, **trial.queueing)
-    client = await trial.open("LazyPirateClient", endpoint, **IMPATIENT)
-    return requests(trial, client.request, endpoint, [b"id"])
+    return await requests(trial, partial(trial.open, "LazyPirateClient", endpoint, **IMPATIENT), endpoint, [b"id"])
 
 
 async def freelance(trial: Trial) -> Workload:
@@ -113,8 +147,8 @@ async def freelance(trial: Trial) -> Workload:
     for endpoint in endpoints:
         trial.start("FreelanceServer", endpoint, handler="answer", waiting=WAITING, **trial.queueing)
     at_once = trial.random.randint(1, 2)
-    client = await trial.open("FreelanceClient", endpoints, at_once=at_once, pulse=trial.pulse, **IMPATIENT)
-    return requests(trial, client.request, endpoints[0], [b"id"])
+    open_client = partial(trial.open, "FreelanceClient", endpoints, at_once=at_once, pulse=trial.pulse, **IMPATIENT)
+    return await requests(trial, open_client, endpoints[0], [b"id"], fails_over=True)
 
 
 async def binary_star(trial: Trial) -> Workload:
@@ -125,8 +159,8 @@ async def binary_star(trial: Trial) -> Workload:
     for own in (0, 1):
         arguments = (endpoints[own], status[own], status[1 - own])
         trial.start("BinaryStarServer", *arguments, handler="answer", is_primary=own == 0, **settings)
-    client = await trial.open("BinaryStarClient", endpoints, **IMPATIENT)
-    return requests(trial, client.request, endpoints[0], [b""])
+    open_client = partial(trial.open, "BinaryStarClient", endpoints, **IMPATIENT)
+    return await requests(trial, open_client, endpoints[0], [b""], fails_over=True)
 
 
 def start_broker(trial: Trial, name: str, *endpoints: str) -> None:
@@ -141,8 +175,7 @@ async def paranoid_pirate(trial: Trial) -> Workload:
     start_broker(trial, "ParanoidPirateQueue", clients, workers)
     for _ in range(2):
         trial.start("ParanoidPirateWorker", workers, handler="answer", pulse=trial.pulse)
-    client = await trial.open("SharedClient", clients, **IMPATIENT)
-    workload = requests(trial, client.request, clients, [b""])
+    workload = await requests(trial, partial(trial.open, "SharedClient", clients, **IMPATIENT), clients, [b""])
 
     async def concurrent_steps() -> None:
         for outcome in await asyncio.gather(*(workload.step() for _ in range(trial.count(4))), return_exceptions=True):
@@ -162,8 +195,8 @@ def start_service(trial: Trial, handler: str, version: int, workers: int = 2) ->
 
 async def majordomo(trial: Trial) -> Workload:
     endpoint = start_service(trial, "answer", version=1)
-    client = await trial.open("MajordomoClient", endpoint, **IMPATIENT)
-    return requests(trial, partial(client.request, "service"), endpoint, [b"", b"MDPC01", b"service"])
+    open_client = partial(trial.open, "MajordomoClient", endpoint, **IMPATIENT)
+    return await requests(trial, open_client, endpoint, [b"", b"MDPC01", b"service"], service=("service",))
 
 
 async def request_proxy(trial: Trial) -> Workload:
@@ -182,9 +215,9 @@ async def request_proxy(trial: Trial) -> Workload:
             await server.send_multipart(await handlers.answer_async(await server.recv_multipart()))
 
     trial.watch(serve())
-    client = await trial.open("LazyPirateClient", clients, **IMPATIENT)
+    open_client = partial(trial.open, "LazyPirateClient", clients, **IMPATIENT)
     # The overload options do not reach the requests that a proxy has passed to a busy server.
-    return requests(trial, client.request, clients, [b""], has_crowd=False)
+    return await requests(trial, open_client, clients, [b""], has_crowd=False)
 
 
 async def titanic(trial: Trial) -> Workload:
@@ -226,7 +259,7 @@ async def pipeline(trial: Trial) -> Workload:
     # Under faults, the timeouts are so short that healthy workers on a busy machine miss them too.
     tries = 20 if trial.has_faults else 1
     settings = {"at_once": 20, "work_s": trial.pulse.silence_s, "tries": tries, "pulse": trial.pulse}
-    source = await trial.open("Pipeline", free_endpoint(), options=trial.server_options, **settings)
+    source = await trial.open("Pipeline", free_endpoint(), **settings)
     for _ in range(3):
         trial.start("ParanoidPirateWorker", source.endpoint(), handler="answer", pulse=trial.pulse)
     lock = asyncio.Lock()
@@ -249,7 +282,12 @@ async def pipeline(trial: Trial) -> Workload:
         require(len(balance) == count and not any(balance.values()), Invariant.RESULTS, "tasks were lost or repeated")
 
     async def overload() -> None:
-        await run(FLOOD_MESSAGES, lambda number: [b"0", b"%d" % number, b"x" * PADDING_BYTES], PAUSE_S)
+        # A pipeline keeps ``at_once`` tasks in order to repeat them, which is the whole flood by default.
+        await run(FLOOD_MESSAGES, lambda number: [b"0", b"%d" % number, b"x" * (MIB // 4)], PAUSE_S)
+        if trial.uses_defaults:
+            recorded = slow_requests(trial, most=12)
+            await run(len(recorded), recorded.__getitem__)
+            require_one_run_each(trial, recorded)
         if not trial.has_faults:
             await trial.restart_gracefully()
 
@@ -301,7 +339,7 @@ async def transfer(trial: Trial) -> Workload:
     slow_client = await trial.open("TransferClient", endpoint, timeout_s=trial.pulse.silence_s, tries=30)
     return Workload(
         lambda: read_parts(trial, client.fetch, trial.count(30), trial.size_bytes(), 0),
-        lambda: read_parts(trial, slow_client.fetch, FLOOD_MESSAGES, PADDING_BYTES, PAUSE_S),
+        lambda: read_parts(trial, slow_client.fetch, FLOOD_MESSAGES, trial.padding_bytes, PAUSE_S),
     )
 
 
@@ -326,7 +364,7 @@ def publications(trial: Trial, publisher: Any, *receivers: Callable[[], Awaitabl
             latest[topic] = int(number)
             counts[topic] += 1
             if topic == FLOOD:
-                require_equal(frames, [bytes(PADDING_BYTES)])
+                require_equal(frames, [bytes(trial.padding_bytes)])
             else:
                 require_equal(frames, reply_to([b"", frames[-1]]))
                 has_arrived.set()
@@ -436,7 +474,7 @@ async def clone(trial: Trial) -> Workload:
     async def overload() -> None:
         with nullcontext() if trial.has_faults else stalled.suspended():
             for number in range(FLOOD_MESSAGES):
-                await write(b"/keys/flood", b"%d" % number + bytes(PADDING_BYTES))
+                await write(b"/keys/flood", b"%d" % number + bytes(trial.padding_bytes))
 
     async def finish() -> None:
         clients = [writer, reader, await open_client()]

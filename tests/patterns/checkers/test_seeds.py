@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.patterns.checkers.__main__ import CHECKS
+from tests.patterns.checkers.scenarios import SCENARIOS
 from tests.patterns.peers import ROOT
 
 
@@ -24,6 +25,12 @@ def test_a_server_accounts_for_a_flood_and_a_worker_pool_survives_faults():
 
 def test_threads_lose_no_wakeup_and_can_close_busy_objects():
     run_checkers("--check", "wakeups", "close")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", [scenario.__name__ for scenario in SCENARIOS])
+def test_default_arguments_are_safe_under_overload(check):
+    run_checkers("--defaults", "--seeds", 4, "--check", check)
 
 
 @pytest.mark.slow

@@ -19,7 +19,17 @@ import zmq
 import zmq.asyncio
 
 from tests.patterns.checkers import programs
-from tests.patterns.checkers.invariants import PATIENCE_S, Invariant, fail_with, peak_bytes, require, require_bounded
+from tests.patterns.checkers.invariants import (
+    DEFAULT_QUEUE_BYTES,
+    MAX_GROWTH_BYTES,
+    MIB,
+    PATIENCE_S,
+    Invariant,
+    fail_with,
+    peak_bytes,
+    require,
+    require_bounded,
+)
 from tests.patterns.checkers.programs import Report, Role, WarningCounter, dropped_by, run_program
 from tests.patterns.table import Stage
 from zmesh.patterns import Certificate, Pulse, RequestTimeout
@@ -32,6 +42,8 @@ SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGSTOP)
 OUTAGES_S = (0, 0, 0.3, 1.2)
 HEARTBEAT_S = 0.1
 SILENCE_S = 1.0
+# A trial with default arguments passes only these, which say what a program is.
+IDENTIFYING_SETTINGS = frozenset({"is_primary", "peer", "peer_options", "source_options", "version"})
 
 FORK_SERVER = multiprocessing.get_context("forkserver")
 
@@ -65,8 +77,9 @@ def configure(socket: zmq.Socket[Any], options: dict[int, Any]) -> None:
 class Program:
     """The checker's side of a process that runs ``run_program``."""
 
-    def __init__(self, role: Role) -> None:
+    def __init__(self, role: Role, max_growth_bytes: int) -> None:
         self.role = role
+        self._max_growth_bytes = max_growth_bytes
         self.report = Report(0, 0, 0)
         self._reports = 0
         self._is_stopping = False
@@ -112,16 +125,27 @@ class Program:
             reader.close()
         else:
             self._reports += 1
-            require_bounded(self.role.name, self.report.growth_bytes)
+            require_bounded(self.role.name, self.report.growth_bytes, self._max_growth_bytes)
 
 
 class Trial:
-    """One seed of a scenario. It starts the programs, opens the clients, and injects the faults."""
+    """One seed of a scenario. It starts the programs, opens the clients, and injects the faults.
 
-    def __init__(self, random: Random, stage: Stage) -> None:
+    With ``uses_defaults``, it omits the scenario's timeouts and limits, and overloads the programs without faults.
+    """
+
+    def __init__(self, random: Random, stage: Stage, uses_defaults: bool) -> None:
         self.random = random
         self.stage = stage
         self.disturbance = random.choice(list(Disturbance.__members__.values()))
+        self.uses_defaults = uses_defaults
+        # A flood of 960 such messages is far larger than a process may grow.
+        self.padding_bytes = MIB // 4
+        self._max_growth_bytes = MAX_GROWTH_BYTES
+        if uses_defaults:
+            self.disturbance = Disturbance.OVERLOAD
+            self.padding_bytes = MIB
+            self._max_growth_bytes += DEFAULT_QUEUE_BYTES
         self.has_faults = Disturbance.FAULTS in self.disturbance
         # Without faults, nobody may be taken for dead, so that every message can be accounted for.
         self.pulse = Pulse(HEARTBEAT_S, SILENCE_S if self.has_faults else 10 * PATIENCE_S)
@@ -131,7 +155,7 @@ class Trial:
             server = Certificate.generate()
             self.server_options = dict(server.stonehouse_options())
             self.client_options = dict(Certificate.generate().client_options(server.public))
-        self.queueing = {name: random.random() < 0.5 for name in ("fair_queuing", "skip_disconnected")}
+        self.queueing = {name: random.random() < 0.5 or uses_defaults for name in ("fair_queuing", "skip_disconnected")}
         self.overload_flag = stage.directory / "overloaded"
         self.programs: list[Program] = []
         self.successes = 0
@@ -150,15 +174,24 @@ class Trial:
         """Start a program, in its blocking or its asyncio form."""
         name = self.random.choice(["", "Async"]) + name
         connects = name.endswith(("Worker", "TitanicServer", "BlackBoxReader", "Client"))
-        settings.setdefault("options", self.client_options if connects else self.server_options)
-        self.programs.append(Program(Role(name, arguments, settings, self.overload_flag, handler, slow_machine)))
+        settings = self._settings_of(settings, self.client_options if connects else self.server_options)
+        role = Role(name, arguments, settings, self.overload_flag, handler, slow_machine)
+        self.programs.append(Program(role, self._max_growth_bytes))
         return self.programs[-1]
 
     async def open(self, name: str, *arguments: Any, **settings: Any) -> Any:
-        """Open a client in this process."""
-        settings.setdefault("options", self.client_options | {zmq.LINGER: 0})
+        """Open an object in this process."""
+        listens = name == "Pipeline"
+        settings = self._settings_of(settings, self.server_options if listens else self.client_options)
+        if not listens and not self.uses_defaults:
+            settings["options"] = {zmq.LINGER: 0} | settings["options"]
         self._clients.append(await self.stage.open(name, *arguments, **settings))
         return self._clients[-1]
+
+    def _settings_of(self, settings: dict[str, Any], keys: dict[int, Any]) -> dict[str, Any]:
+        if self.uses_defaults:
+            settings = {name: settings[name] for name in IDENTIFYING_SETTINGS.intersection(settings)}
+        return {"options": keys} | settings
 
     def socket(self, kind: int, options: dict[int, Any]) -> zmq.asyncio.Socket:
         socket = self.stage.socket(kind)
@@ -257,7 +290,7 @@ class Trial:
             is_over.set()
         if workload.finish is not None:
             await workload.finish()
-        require_bounded("the clients' process", peak_bytes() - start_bytes)
+        require_bounded("the clients' process", peak_bytes() - start_bytes, self._max_growth_bytes)
         await asyncio.gather(*(program.stop(signal.SIGTERM) for program in self.programs))
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], is_over: asyncio.Event) -> None:
@@ -293,11 +326,13 @@ class Trial:
         await self.pace()
 
 
-def run_trial(scenario: Callable[[Trial], Awaitable[Workload]], random: Random, directory: Path) -> None:
+def run_trial(
+    scenario: Callable[[Trial], Awaitable[Workload]], random: Random, directory: Path, uses_defaults: bool
+) -> None:
     async def run() -> None:
-        with ThreadPoolExecutor(16) as threads:
+        with ThreadPoolExecutor(32) as threads:
             async with AsyncExitStack() as stack:
-                trial = Trial(random, Stage(random.random() < 0.5, directory, stack, threads))
+                trial = Trial(random, Stage(random.random() < 0.5, directory, stack, threads), uses_defaults)
                 await trial.run(await scenario(trial))
 
     FORK_SERVER.set_forkserver_preload([programs.__name__, "zmesh.patterns.machine.handles"])
