@@ -81,10 +81,10 @@ EARLY_MODULES = {"zmesh/base/lazy.py": 1, "zmesh/base/model.py": 1, "tools/hash_
 # On Windows, the POSIX code of these modules is never reached.
 POSIX_FEATURES = {
     "patterns/machine/listeners.py",
-    "tools/node.py",
     "tools/start.py",
     "tools/store_process.py",
     "tools/subprocesses.py",
+    "tools/systemd.py",
     "zmesh/base/process/forks.py",
     "zmesh/functions/jobs/workers/subprocesses.py",
     "zmesh/transport/unix_sockets.py",
