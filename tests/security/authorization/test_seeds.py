@@ -78,3 +78,7 @@ def test_a_failure_says_how_to_repeat_it(monkeypatch, capsys):
 
 def test_request_for_an_agent_of_a_former_process_is_not_refused():
     assert main(["--seed", "3383"]) == 0
+
+
+def test_a_durable_event_reaches_a_subscriber_that_a_policy_has_just_allowed_again():
+    assert main(["--seed", "46"]) == 0
