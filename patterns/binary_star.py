@@ -23,11 +23,17 @@ from msgspec import Struct
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
-from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
+from zmesh.patterns.lazy_pirate import (
+    COPY_FLAG,
+    AsyncLazyPirateClient,
+    LazyPirateClient,
+    LazyPirateMachine,
+    client_socket,
+)
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, recount_requests, requests_in_turn
-from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
@@ -192,7 +198,7 @@ class _BinaryStarClient(Handle[list[bytes]], Generic[Value]):
         self,
         endpoints: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -203,7 +209,8 @@ class _BinaryStarClient(Handle[list[bytes]], Generic[Value]):
 
         Args:
             endpoints: The ``clients`` addresses of both servers, the primary first.
-            timeout_s: How long each attempt waits for the reply.
+            timeout_s: How long each attempt waits. The default is 1 s, and for the last one 30 s while a server has the
+                request.
             tries: The maximum number of attempts per request.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
@@ -215,7 +222,9 @@ class _BinaryStarClient(Handle[list[bytes]], Generic[Value]):
             raise ConfigurationError(
                 f"a Binary Star needs exactly two servers, not {len(servers)}: list the primary first, then the backup"
             )
-        self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, servers=servers)
+        self._machine = LazyPirateMachine(
+            timeout_s=timeout_s, tries=tries, servers=servers, default_timeout_s=TIMEOUT_S
+        )
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         configs = {endpoint: client_socket([endpoint], self._codec, max_frame_bytes, options) for endpoint in servers}
         self._drive(self._machine, configs, context)
@@ -637,6 +646,12 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         )
 
 
+# The frame with a request's number compares as at least this if it has ``COPY_FLAG``.
+_FIRST_COPY_NUMBER: Final = COPY_FLAG.to_bytes(4, "big")
+# Each reconnect brings a new routing id, so the record of requests needs a limit. Clearing it only repeats work.
+MAX_REMEMBERED_CLIENTS: Final = 10_000
+
+
 class _HeldWork(NamedTuple):
     """The requests and replies that a server holds back while it finds out whether its peer has taken over."""
 
@@ -654,6 +669,35 @@ class _HeldWork(NamedTuple):
         return request.token >= self.lowest_valid_token
 
 
+class _AdmittedRequests:
+    """Recognizes the copies of requests that the server has accepted already.
+
+    A client cannot tell a slow server from a passive one, so it keeps asking both. Running each copy would multiply
+    the work of a slow handler, and the client's next request would wait behind all of them.
+    """
+
+    def __init__(self, losses: LossReporter) -> None:
+        self._losses = losses
+        # This maps each client's routing id to the number of its latest request, and the count of losses at that time.
+        self._latest: dict[bytes, tuple[bytes, int]] = {}
+
+    def record(self, client: bytes, number: bytes) -> None:
+        if len(self._latest) >= MAX_REMEMBERED_CLIENTS:
+            self._latest.clear()
+        self._latest[client] = (number, self._losses.total)
+
+    def forget(self, client: bytes) -> None:
+        self._latest.pop(client, None)
+
+    def has_original(self, client: bytes, number: bytes) -> bool:
+        """Whether a request with ``COPY_FLAG`` was accepted before, and cannot have been dropped since."""
+        if len(number) != len(_FIRST_COPY_NUMBER) or not client.startswith(ACCEPTS_ERRORS):
+            return False
+        admitted_number, losses_before = self._latest.get(client, (b"", -1))
+        is_same_request = int.from_bytes(admitted_number) | COPY_FLAG == int.from_bytes(number)
+        return is_same_request and losses_before == self._losses.total
+
+
 class _ClientWork:
     """Passes a server's requests to its ``HandlerQueue``, or holds them while its role is in doubt.
 
@@ -666,13 +710,20 @@ class _ClientWork:
         self._losses = losses
         self.dropped = 0
         self.held: _HeldWork | None = None
+        self._admitted = _AdmittedRequests(losses)
 
     def admit(self, frames: Frames, token: int, *, is_active: bool) -> list[Effect[BinaryStarRequest]]:
         """Drop a new request, hold it, or deliver it to the handler."""
+        client = frames[0]
+        number = frames[1]
+        if number >= _FIRST_COPY_NUMBER and self._admitted.has_original(client, number):
+            return []
         is_accepting = is_active or self.held is not None
-        if not is_accepting or not self._queue.admit(frames[0]):
+        if not is_accepting or not self._queue.admit(client):
+            self._admitted.forget(client)
             self.dropped += 1
             return []
+        self._admitted.record(client, number)
         # The return address begins with the routing id, and ends with an empty frame.
         body_start = frames.index(b"", 1) + 1
         request = BinaryStarRequest(token, frames[:body_start], frames[body_start:])

@@ -25,6 +25,7 @@ from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
 from zmesh.patterns.lazy_pirate import outcome_of
+from zmesh.patterns.machine.attempts import TRIES, AttemptTiming
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, recount_requests, requests_in_turn
@@ -44,11 +45,8 @@ from zmesh.patterns.machine.protocol import (
     StateTable,
     Unread,
 )
-from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, endpoints_of, setting
+from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, setting
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
-
-TIMEOUT_S: Final = 2.5
-TRIES: Final = 3
 
 
 class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
@@ -56,7 +54,7 @@ class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
         self,
         endpoints: str | Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         at_once: int = 1,
         pulse: Pulse | None = None,
@@ -69,7 +67,8 @@ class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
 
         Args:
             endpoints: The servers' addresses, in order of preference.
-            timeout_s: How long each attempt waits for the reply.
+            timeout_s: How long each attempt waits. The default is 2.5 s, or 30 s while a server has the request and no
+                other one can be tried.
             tries: The maximum number of attempts per request.
             at_once: How many servers each attempt is sent to. The first reply wins.
             pulse: The heartbeat interval and timeout.
@@ -298,6 +297,8 @@ class _OpenRequest(MultiplexedRequest):
         self.tried_servers: dict[str, None] = {}
         # These servers have replied that they belong to another pattern, and never get the request again.
         self.mismatched_servers: dict[str, None] = {}
+        # These servers have replied with any error, so they no longer work on the request.
+        self.failed_servers: tuple[str, ...] = ()
         # This allows one failover to an untried server, after the last awaited one was silent or mismatched.
         self.may_exceed_send_limit = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
@@ -323,7 +324,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     A blocking server answers no pings while it works. A silent server therefore gets no further requests, but keeps its
     connection while a reply may still arrive.
 
-    ``tries`` sets two limits. A request fails after that many *attempts*, which are periods of ``timeout_s``. It is
+    ``tries`` sets two limits. A request fails after that many *attempts*, which are waits for a reply. It is
     also sent at most that many times, except that it may always fail over from a silent server to an untried one.
     For example, a request goes to server A, which then answers no pings for ``silence_s``. The client sends the request
     to B as well, without waiting for the timeout, and returns whichever reply comes first.
@@ -337,18 +338,17 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self,
         endpoints: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         at_once: int = 1,
         pulse: Pulse | None = None,
     ) -> None:
-        check_times(timeout_s=timeout_s)
+        self._timing = AttemptTiming(timeout_s)
         check_counts(tries=tries, at_once=at_once)
         if not endpoints:
             raise ConfigurationError("endpoints must contain at least one server")
         self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
         self._servers = {endpoint: _KnownServer(endpoint) for endpoint in endpoints}
-        self._timeout_s = timeout_s
         self._max_attempts = tries
         self._send_limit = tries
         self._at_once = at_once
@@ -368,17 +368,21 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return self._begin_attempt(now, request_id, request)
 
     def _begin_attempt(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(request_id)
         request.awaited_servers = {}
         request.silent_servers = {}
-        return self._send(now, request_id, request)
+        # Sending comes first, because it must know whether the previous attempt has used up its extensions.
+        effects = self._send(now, request_id, request)
+        request.begin_attempt(now, self._timing)
+        return effects
 
     def _send(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         """Send the request to up to ``at_once`` servers. If no server qualifies, the request stays queued."""
         candidates = self.present()
         if request.tried_servers or request.mismatched_servers:
             candidates = request.retry_candidates(candidates, self._send_limit)
+            if request.extensions_left:
+                candidates = [endpoint for endpoint in candidates if not self._is_working_on(endpoint, request)]
         chosen = candidates[: self._at_once]
         if not chosen:
             return []
@@ -403,6 +407,10 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         """Send a request again before its timeout, because none of its servers is expected to answer."""
         request.may_exceed_send_limit = True
         return self._send(now, request_id, request)
+
+    def _is_working_on(self, endpoint: str, request: _OpenRequest) -> bool:
+        """Whether a server has the request, and can still reply."""
+        return endpoint not in request.failed_servers and self._servers[endpoint].connection.can_deliver_reply(request)
 
     def _are_all_busy_with(self, now: float, endpoints: list[str], request: _OpenRequest) -> bool:
         """Whether each of these servers has the request, and is too busy to answer pings."""
@@ -469,6 +477,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         request.awaited_servers.pop(endpoint, None)
         request.silent_servers.pop(endpoint, None)
         request.failure = failure
+        request.failed_servers += (endpoint,)
         is_wrong_pattern = isinstance(failure.error, HandlerFailed) and failure.error.error_type == WRONG_PATTERN
         if is_wrong_pattern:
             request.mismatched_servers[endpoint] = None
@@ -496,11 +505,29 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             request_id, request = next(iter(self._requests.items()))
             if request.retry_at > now:
                 break
-            if request.attempts_left:
+            if request.extensions_left and self._is_worth_waiting(request):
+                request.extend_attempt(now, self._timing)
+                self._requests.move_to_end(request_id)
+            elif request.attempts_left:
                 effects += self._begin_attempt(now, request_id, request)
             else:
                 effects += [self._give_up(request_id, request)]
         return effects
+
+    def _is_worth_waiting(self, request: _OpenRequest) -> bool:
+        """Whether a server may only be slow, and a further attempt would reach no other one."""
+        usable = [endpoint for endpoint in self._servers if endpoint not in request.failed_servers]
+        working = [endpoint for endpoint in usable if self._is_working_on(endpoint, request)]
+        may_be_sent = len(request.transmissions) < self._send_limit
+        if request.attempts_left and may_be_sent:
+            others = [endpoint for endpoint in self.present() if endpoint in usable and endpoint not in working]
+            if others:
+                return False
+        if working:
+            return True
+        # A blocking server that is busy with other clients answers no pings, and gets the request afterwards.
+        needs_server = may_be_sent and not request.awaited_servers
+        return needs_server and any(self._servers[endpoint].connection.is_host_responding for endpoint in usable)
 
     def next_deadline(self) -> float | None:
         first = next(iter(self._requests.values()), None)
@@ -518,7 +545,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if delayed or progress.received_bytes:
             server.ping_unanswered_since = None
         for request_id in delayed:
-            self._requests[request_id].retry_at = now + self._timeout_s
+            self._requests[request_id].restart_timeout(now, self._timing)
             self._requests.move_to_end(request_id)
 
     def _give_up(self, request_id: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
@@ -528,9 +555,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         reachability = f"{len(self.present())} of {len(self._servers)} servers are reachable"
         if not request.tried_servers and any(server.connection.is_host_responding for server in self._servers.values()):
             reachability += " (one is connected but ignores pings: if it is a REP socket, use LazyPirateClient)"
-        error = RequestTimeout(
-            f"no answer after {self._max_attempts} attempt(s) of {self._timeout_s} s each; {reachability}"
-        )
+        error = RequestTimeout(f"no answer after {self._timing.describe(self._max_attempts)}; {reachability}")
         return ReportError(error, request.call_id)
 
     # -- which servers are reachable -----------------------------------------------------------------------------------
@@ -550,7 +575,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return [endpoint for endpoint, server in self._servers.items() if server.state is FreelanceServerState.PRESENT]
 
     def update_health(self, socket: str, health: ConnectionHealth) -> None:
-        self._servers[socket].connection.health = health
+        self._servers[socket].connection.update(health)
 
     def _handle_reachable_server(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
         """Mark an absent server as present, and send the requests that have been waiting for a server."""
@@ -594,7 +619,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         """Whether a request would suffer if the connection to a silent server were replaced."""
         if not connection.health.is_established:
             return False
-        is_recently_absent = absent_s < self._max_attempts * self._timeout_s
+        is_recently_absent = absent_s < self._max_attempts * self._timing.timeout_s
         for request in self._requests.values():
             if connection.can_deliver_reply(request):
                 return True

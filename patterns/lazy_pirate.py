@@ -14,31 +14,31 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
+from zmesh.patterns.machine.attempts import TIMEOUT_S, TRIES, AttemptTiming, ClientConnection
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
 from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
     Interruption,
     PatternMachine,
     Progress,
-    ReopenSocket,
     ReportError,
     SendMessage,
     StateTable,
 )
-from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.settings import check_counts
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
-
-TIMEOUT_S: Final = 2.5
-TRIES: Final = 3
 
 # The name of the client's socket.
 SERVER: Final = "server"
 ONE_AT_A_TIME: Final = "this client supports one request at a time: wait for the reply, or use several clients"
+# Request numbers have 31 bits. The 32nd marks a *copy*: a request that has already arrived on the same connection.
+COPY_FLAG: Final = 2**31
 
 
 def client_socket(
@@ -60,7 +60,7 @@ class _LazyPirateClient(Handle[list[bytes]], Generic[Value]):
         self,
         endpoint: str,
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         is_numbered: bool = True,
         codec: CodecChoice[Value] = None,
@@ -72,7 +72,7 @@ class _LazyPirateClient(Handle[list[bytes]], Generic[Value]):
 
         Args:
             endpoint: The address of the server's REP or ROUTER socket.
-            timeout_s: How long each attempt waits for the reply.
+            timeout_s: How long each attempt waits. The default is 30 s while the server has the request, or else 2.5 s.
             tries: The maximum number of attempts per request.
             is_numbered: Whether to send request ids. Disable it if the server supports only a plain REQ envelope.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
@@ -172,29 +172,35 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
     request. Without ``is_numbered``, the number is omitted, as by a plain REQ socket.
 
     ``servers`` are socket names. The first attempt goes to the server that replied last, and each retry goes to the
-    next server.
+    next server. With several servers, a connection that has delivered the request stays open during the later attempts,
+    so that its reply still counts.
     """
+
+    wants_health = True
 
     def __init__(
         self,
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         is_numbered: bool = True,
         servers: Sequence[str] = (SERVER,),
+        default_timeout_s: float = TIMEOUT_S,
     ) -> None:
-        check_times(timeout_s=timeout_s)
+        self._timing = AttemptTiming(timeout_s, default_timeout_s)
         check_counts(tries=tries)
         self.state = STATES.first
         self.refused = 0  # This counts invalid or unexpected replies.
-        self._timeout_s = timeout_s
         self._tries = tries
         self._is_numbered = is_numbered
-        self._servers = tuple(servers)  # The current server comes first.
+        self._connections = [ClientConnection(server) for server in servers]  # The current server comes first.
+        # These connections have delivered earlier attempts of the current request.
+        self._earlier: list[ClientConnection] = []
         self._number = 0
         self._call_id = 0
         self._message: Frames = ()
         self._tries_left = 0
+        self._extensions_left = 0
         self._deadline: float | None = None
 
     # -- a request and its retries -------------------------------------------------------------------------------------
@@ -204,7 +210,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         # The id comes first, so that ``cancel`` recognizes a request that Ctrl-C has interrupted here.
         self._call_id = call_id
         self._change_state(LazyPirateEvent.REQUEST)
-        self._number = (self._number + 1) % 2**32
+        self._number = (self._number + 1) % COPY_FLAG
         self._message = (*self._request_envelope(), *frames)
         self._tries_left = self._tries
         return self._begin_attempt(now)
@@ -216,35 +222,70 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
 
     def _begin_attempt(self, now: float) -> list[Effect[list[bytes]]]:
         self._tries_left -= 1
-        self._deadline = now + self._timeout_s
-        return [SendMessage(self._servers[0], self._message)]
+        # This repeats ``_restart_timeout``, to save a call for each request.
+        self._deadline = now + self._timing.timeout_s
+        self._extensions_left = self._timing.extensions
+        connection = self._connections[0]
+        if connection.was_lost:
+            return [connection.replace(), SendMessage(connection.socket, self._message)]
+        if connection in self._earlier:
+            # A passive Binary Star server has dropped the request, and takes over only when it is asked again.
+            self._earlier.remove(connection)
+            return [SendMessage(connection.socket, (self._number_of_copy(), *self._message[1:]))]
+        return [SendMessage(connection.socket, self._message)]
+
+    def _restart_timeout(self, now: float) -> None:
+        self._deadline = now + self._timing.timeout_s
+        self._extensions_left = self._timing.extensions
+
+    def _number_of_copy(self) -> bytes:
+        return (self._number | COPY_FLAG).to_bytes(4, "big")
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         envelope = self._answer_envelope()
-        is_answer = len(frames) > len(envelope) and tuple(frames[: len(envelope)]) == envelope
+        head = tuple(frames[: len(envelope)])
+        is_answer = len(frames) > len(envelope) and (head == envelope or head == (self._number_of_copy(), b""))
         if self.state is LazyPirateState.IDLE or not is_answer:
             self.refused += 1
             return []
         self._change_state(LazyPirateEvent.ANSWER)
-        return [outcome_of(list(frames[len(envelope) :]), self._call_id)]
+        outcome = outcome_of(list(frames[len(envelope) :]), self._call_id)
+        if not self._earlier:
+            return [outcome]
+        effects = [outcome, *self._give_up_connections(except_for=socket)]
+        self._connections.sort(key=lambda connection: connection.socket != socket)
+        return effects
 
     def progress(self, now: float, progress: Progress) -> None:
         """Restart the timeout, because a large request or reply is still in transit."""
-        if self._deadline is not None and progress.socket == self._servers[0]:
-            self._deadline = now + self._timeout_s
+        if self._deadline is not None and any(connection.socket == progress.socket for connection in self._asked()):
+            self._restart_timeout(now)
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        for connection in self._connections:
+            if connection.socket == socket:
+                connection.update(health)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         if self._deadline is None or now < self._deadline:
             return []
-        reopen = ReopenSocket(self._servers[0])
-        self._servers = (*self._servers[1:], self._servers[0])
+        delivered = [connection for connection in self._asked() if connection.has_delivered_all]
+        can_fail_over = self._tries_left > 0 and len(self._connections) > 1
+        if delivered and self._extensions_left and not can_fail_over:
+            self._extensions_left -= 1
+            self._deadline = now + self._timing.timeout_s
+            return []
+
+        kept = delivered if can_fail_over else []
+        reopenings = [connection.replace() for connection in self._asked() if connection not in kept]
+        self._earlier = kept
+        self._connections = [*self._connections[1:], self._connections[0]]
         if self._tries_left:
             self._change_state(LazyPirateEvent.TIMEOUT)
-            return [reopen, *self._begin_attempt(now)]
+            return [*reopenings, *self._begin_attempt(now)]
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
-        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
-        error = RequestTimeout(f"no answer after {waited}: {self.timeout_explanation()}")
-        return [reopen, ReportError(error, self._call_id)]
+        error = RequestTimeout(f"no answer after {self._timing.describe(self._tries)}: {self.timeout_explanation()}")
+        return [*reopenings, ReportError(error, self._call_id)]
 
     def next_deadline(self) -> float | None:
         return self._deadline
@@ -253,7 +294,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         if self.state is LazyPirateState.IDLE or call_id != self._call_id:
             return []
         self._change_state(LazyPirateEvent.CANCEL)
-        return [ReopenSocket(self._servers[0])]
+        return self._give_up_connections()
 
     def interrupted(self, now: float, damage: Interruption) -> list[Effect[list[bytes]]]:
         """Give up the connection, on which a part of a reply may be missing, or a late reply may arrive."""
@@ -261,7 +302,19 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             self._deadline = None
         else:
             self._deadline = now
-        return [ReopenSocket(server) for server in self._servers if server not in damage.reopened]
+        self._extensions_left = 0
+        self._earlier = []
+        return [connection.replace() for connection in self._connections if connection.socket not in damage.reopened]
+
+    def _asked(self) -> list[ClientConnection]:
+        """Return the connections on which the current request may be answered."""
+        return [self._connections[0], *self._earlier]
+
+    def _give_up_connections(self, except_for: str = "") -> list[Effect[list[bytes]]]:
+        """Reopen the sockets that carry the request, so that no server begins it now."""
+        asked = self._asked()
+        self._earlier = []
+        return [connection.replace() for connection in asked if connection.socket != except_for]
 
     def _change_state(self, event: LazyPirateEvent) -> None:
         self.state = STATES.after(self.state, event)
@@ -283,7 +336,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         if self.state is LazyPirateState.IDLE:
             return False
         self._tries_left = 0
-        self._deadline = now + self._timeout_s
+        self._restart_timeout(now)
         return True
 
     def _request_envelope(self) -> tuple[bytes, ...]:

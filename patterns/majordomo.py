@@ -25,14 +25,13 @@ from zmesh.errors import ConfigurationError, HandlerFailed, UsageError
 from zmesh.patterns.lazy_pirate import (
     ONE_AT_A_TIME,
     SERVER,
-    TIMEOUT_S,
-    TRIES,
     LazyPirateMachine,
     LazyPirateState,
     client_socket,
     outcome_of,
 )
 from zmesh.patterns.machine.asynchronous import yield_while_busy
+from zmesh.patterns.machine.attempts import TRIES
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply
@@ -177,7 +176,7 @@ class _MajordomoClient(Handle[list[bytes]], Generic[Value]):
         endpoint: str,
         *,
         version: int = 1,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -189,7 +188,8 @@ class _MajordomoClient(Handle[list[bytes]], Generic[Value]):
         Args:
             endpoint: The broker's address.
             version: The protocol version, which must match the workers'. Version 2 adds streamed replies.
-            timeout_s: How long each attempt waits for the reply, or for the reply's next part.
+            timeout_s: How long each attempt waits for the reply, or for its next part. The default is 30 s while the
+                broker has the request, or else 2.5 s.
             tries: The maximum number of attempts per request.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
@@ -614,7 +614,7 @@ class MajordomoClientMachine(LazyPirateMachine):
     the broker answers each request only once.
     """
 
-    def __init__(self, version: int, *, timeout_s: float, tries: int) -> None:
+    def __init__(self, version: int, *, timeout_s: float | None = None, tries: int = TRIES) -> None:
         super().__init__(timeout_s=timeout_s, tries=tries, is_numbered=False)
         self._request_header = REQUEST_HEADERS[version]
         self._answer_headers = ANSWER_HEADERS[version]

@@ -24,8 +24,9 @@ from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
+from zmesh.patterns.lazy_pirate import COPY_FLAG, SERVER, client_socket, outcome_of
 from zmesh.patterns.machine.asynchronous import AsyncDriver
+from zmesh.patterns.machine.attempts import TRIES, AttemptTiming
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.generics import StaticGeneric
@@ -42,7 +43,7 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
 )
-from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.settings import check_counts
 from zmesh.patterns.machine.sockets import Context, Options
 
 
@@ -58,7 +59,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]], Generic[Value]):
         self,
         endpoint: str,
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -92,7 +93,7 @@ class SharedClient(StaticGeneric[Value]):
         self,
         endpoint: str,
         *,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
@@ -103,7 +104,7 @@ class SharedClient(StaticGeneric[Value]):
 
         Args:
             endpoint: The address of a REP socket, or of a server that echoes the request's envelope.
-            timeout_s: How long each attempt waits for the reply.
+            timeout_s: How long each attempt waits. The default is 30 s while the server has the request, or else 2.5 s.
             tries: The maximum number of attempts per request.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
@@ -369,7 +370,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     A request that times out is sent again. If no message at all has arrived since it was sent, the client reconnects
     and resends all pending requests. No request is sent more than ``tries`` times.
 
-    An *attempt* is one period of ``timeout_s``, and a *transmission* is one send. Their numbers can differ, because a
+    An *attempt* is one wait for the reply, and a *transmission* is one send. Their numbers can differ, because a
     reconnect resends requests in the middle of their attempts.
 
     The machine does no I/O: a *driver* owns the socket, calls these methods, and carries out the effects that they
@@ -378,11 +379,10 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     wants_health = True  # The driver reports the state of the connection to ``update_health``.
 
-    def __init__(self, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
-        check_times(timeout_s=timeout_s)
+    def __init__(self, *, timeout_s: float | None = None, tries: int = TRIES) -> None:
+        self._timing = AttemptTiming(timeout_s)
         check_counts(tries=tries)
         self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
-        self._timeout_s = timeout_s
         self._max_attempts = tries
         self._send_limit = tries
         # Requests are keyed by number, and ordered by retry time.
@@ -398,13 +398,15 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     # -- requests and replies ------------------------------------------------------------------------------------------
 
     def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
-        self._number = (self._number + 1) % 2**32
+        self._number = (self._number + 1) % COPY_FLAG
         number = self._number.to_bytes(4, "big")
         request = self._requests[number] = MultiplexedRequest(call_id, (number, b"", *frames), self._max_attempts)
+        if self._connection.was_lost and len(self._requests) == 1:
+            return [self._connection.reopen(now, ()), *self._begin_attempt(now, number, request)]
         return self._begin_attempt(now, number, request)
 
     def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
-        request.begin_attempt(now, self._timeout_s)
+        request.begin_attempt(now, self._timing)
         self._requests.move_to_end(number)
         return self._send(now, number, request)
 
@@ -457,15 +459,20 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         due = []
+        extended = []
         for number, request in self._requests.items():
             if request.retry_at > now:
                 break
-            due.append((number, request))
+            if request.extensions_left and self._is_on_its_way(number, request):
+                request.extend_attempt(now, self._timing)
+                extended.append(number)
+            else:
+                due.append((number, request))
+        for number in extended:
+            self._requests.move_to_end(number)
 
         effects: list[Effect[list[bytes]]] = []
-        # The connection is suspect if nothing was heard during the whole attempt of some request.
-        was_silent_throughout = any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due)
-        if was_silent_throughout:
+        if any(self._was_silent_throughout(number, request) for number, request in due):
             effects = self._handle_silence(now)
         for number, request in due:
             if request.attempts_left:
@@ -475,22 +482,36 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
                 effects.append(self._give_up(request))
         return effects
 
+    def _is_on_its_way(self, number: bytes, request: MultiplexedRequest) -> bool:
+        """Whether the server has the request, or the request waits for room in the queue of a working connection."""
+        connection = self._connection
+        if number in connection.deferred_ids:
+            return connection.is_host_responding
+        # With several requests, the unacknowledged data may belong to one that was sent just now.
+        is_unacknowledged = connection.health.has_unacknowledged and len(self._requests) == 1
+        return connection.can_deliver_reply(request) and not is_unacknowledged
+
+    def _was_silent_throughout(self, number: bytes, request: MultiplexedRequest) -> bool:
+        """Whether nothing was heard during an attempt that has ended. Extensions count only on a working connection."""
+        waited_s = self._timing.longest_s if self._is_on_its_way(number, request) else self._timing.timeout_s
+        return self._heard_at <= request.retry_at - waited_s
+
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone the timeouts of the requests that wait for a large message, which is still in transit."""
         for number in delayed_requests(self._requests, progress, self._answered_sent_at):
             self._heard_at = now
-            self._requests[number].retry_at = now + self._timeout_s
+            self._requests[number].restart_timeout(now, self._timing)
             self._requests.move_to_end(number)
 
     def _give_up(self, request: MultiplexedRequest) -> ReportError:
-        waited = f"{self._max_attempts} attempt(s) of {self._timeout_s} s each"
+        waited = self._timing.describe(self._max_attempts)
         error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
         return ReportError(error, request.call_id)
 
     # -- reconnecting --------------------------------------------------------------------------------------------------
 
     def update_health(self, socket: str, health: ConnectionHealth) -> None:
-        self._connection.health = health
+        self._connection.update(health)
 
     def _handle_silence(self, now: float) -> list[Effect[list[bytes]]]:
         """Reconnect, unless that would discard the reply to a request that cannot be sent again.
@@ -500,7 +521,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         """
         if self._first_timeout_at <= self._heard_at:
             self._first_timeout_at = now
-        may_delay = now < self._first_timeout_at + self._max_attempts * self._timeout_s
+        may_delay = now < self._first_timeout_at + self._max_attempts * self._timing.longest_s
         if may_delay and any(self._depends_on_connection(now, request) for request in self._requests.values()):
             return []
         return self._reconnect(now)

@@ -43,6 +43,7 @@ from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
@@ -67,6 +68,7 @@ from zmesh.patterns.majordomo import (
 )
 from zmesh.patterns.paranoid_pirate import WorkerMachine
 
+WORK_S: Final = 600.0
 WEEK_S: Final = 7 * 24 * 3600.0
 MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
 # A client's ``wait`` polls for the reply at this interval.
@@ -207,7 +209,7 @@ class _TitanicServer(Handle[DiskJob]):
         path: str | Path,
         *,
         callers: int = 4,
-        work_s: float = 30.0,
+        work_s: float = WORK_S,
         retry_s: float = 5.0,
         keep_s: float = WEEK_S,
         max_file_bytes: int = MAX_FILE_BYTES,
@@ -321,6 +323,8 @@ REQUEST_ID: Final = re.compile(rb"[0-9A-Za-z]{32}")
 # At most this many further callers are kept for services that have no request in flight, so that a slow service cannot
 # occupy all callers. Each needs a connection to the broker.
 MAX_SPARE_CALLERS: Final = 3
+# A caller asks at this interval whether the broker still has its request.
+CHECK_INTERVAL_S: Final = 30.0
 # The broker has this long, or ``work_s`` if that is shorter, to tell when a worker began a request.
 BROKER_TIMEOUT_S: Final = 5.0
 
@@ -426,12 +430,13 @@ class _UnansweredRequests:
 class _WorkTimingClient(MajordomoClientMachine):
     """A Majordomo client whose timeout counts only a worker's time, and not the wait in the broker's queue.
 
-    When ``work_s`` has passed, the client asks the broker for how long a worker has had the request, and then waits for
-    the remaining time. A broker without that extension tells nothing. The client then counts from ``queued_until``.
+    The client periodically asks the broker whether it still has the request, and for how long a worker has had it. A
+    broker without that extension tells nothing. The client then counts from ``queued_until``, while it stays connected.
     """
 
     def __init__(self, work_s: float) -> None:
-        super().__init__(version=1, timeout_s=work_s, tries=1)
+        super().__init__(version=1, timeout_s=min(work_s, CHECK_INTERVAL_S), tries=1)
+        self._work_s = work_s
         self.broker_has_management = False  # True if the broker has answered ``mmi.service`` with 200.
         self.sent_at = 0.0
         # Until this time, the request may have waited behind earlier ones of the same Titanic server.
@@ -449,9 +454,9 @@ class _WorkTimingClient(MajordomoClientMachine):
         if not is_overdue or self._is_checking or self.service.startswith(MANAGEMENT):
             return super().handle_timeout(now)
         if not self.broker_has_management:
-            return self._time_from(now, self.queued_until)
+            return self._time_without_broker(now)
         self._is_checking = True
-        self._deadline = now + min(self._timeout_s, BROKER_TIMEOUT_S)
+        self._deadline = now + min(self._work_s, BROKER_TIMEOUT_S)
         return [SendMessage(SERVER, [*CLIENT_HEADERS[1], WORK_TIME, self.service])]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
@@ -464,16 +469,24 @@ class _WorkTimingClient(MajordomoClientMachine):
             case [b"200", milliseconds] if re.fullmatch(rb"\d{1,15}", milliseconds):
                 return self._time_from(now, now - int(milliseconds) / 1000)
             case [b"404"]:
-                self._deadline = now
-                return super().handle_timeout(now)
+                return self._fail(now)
             case _:
-                return self._time_from(now, self.queued_until)
+                return self._time_without_broker(now)
+
+    def _fail(self, now: float) -> list[Effect[list[bytes]]]:
+        self._deadline = now
+        return super().handle_timeout(now)
+
+    def _time_without_broker(self, now: float) -> list[Effect[list[bytes]]]:
+        if self._connections[0].was_lost:
+            return self._fail(now)
+        return self._time_from(now, self.queued_until)
 
     def _time_from(self, now: float, began_at: float) -> list[Effect[list[bytes]]]:
         """Give the worker ``work_s`` from ``began_at``, and fail the request if that time is already over."""
-        self._deadline = began_at + self._timeout_s
+        self._deadline = min(began_at + self._work_s, now + CHECK_INTERVAL_S)
         if now >= self._deadline:
-            self.losses.add(OVERDUE, service=self.service, work_s=self._timeout_s)
+            self.losses.add(OVERDUE, service=self.service, work_s=self._work_s)
         return super().handle_timeout(now)
 
 
@@ -507,13 +520,15 @@ class TitanicMachine(PatternMachine[DiskJob]):
     and a broker that has dropped it for waiting too long could do that again and again.
     """
 
+    wants_health = True
+
     def __init__(
         self,
         new_id: Callable[[], bytes],
         rng: random.Random,
         *,
         callers: int = 4,
-        work_s: float = 30.0,
+        work_s: float = WORK_S,
         retry_s: float = 5.0,
         pulse: Pulse | None = None,
     ) -> None:
@@ -574,6 +589,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def progress(self, now: float, progress: Progress) -> None:
         # Each inner machine knows its only socket by the name ``SERVER``.
         self._inner_machines[progress.socket].progress(now, progress._replace(socket=SERVER))
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        if socket in self._callers:
+            self._callers[socket].client.update_health(SERVER, health)
 
     def handle_timeout(self, now: float) -> Effects:
         effects: Effects = []

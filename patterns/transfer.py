@@ -25,6 +25,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
 from zmesh.patterns.machine.asynchronous import awaited, yield_while_busy
+from zmesh.patterns.machine.attempts import TRIES, AttemptTiming, ClientConnection
 from zmesh.patterns.machine.codec import FrameCodec
 from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
@@ -33,12 +34,12 @@ from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectSe
 from zmesh.patterns.machine.mismatches import ClientProtocol, reject
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
     PatternMachine,
     Progress,
-    ReopenSocket,
     ReportError,
     SendMessage,
     StateTable,
@@ -46,8 +47,6 @@ from zmesh.patterns.machine.protocol import (
 from zmesh.patterns.machine.settings import check_counts, check_times, is_number, setting
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
-TIMEOUT_S: Final = 2.5
-TRIES: Final = 3
 TOO_MANY: Final = "%(owner)s ignored %(count)d transfer(s), because %(limit)d were in progress: raise transfers="
 ONE_AT_A_TIME: Final = "this client supports one transfer at a time: read it to the end, or use several clients"
 IDLE_S: Final = 60.0
@@ -82,7 +81,7 @@ class _TransferClient(Handle[Chunk]):
         endpoint: str,
         *,
         window: Window | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float | None = None,
         tries: int = TRIES,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -93,7 +92,8 @@ class _TransferClient(Handle[Chunk]):
         Args:
             endpoint: The server's address.
             window: The limit on data that is in transit or unread.
-            timeout_s: How long each attempt waits for the next chunk.
+            timeout_s: How long each attempt waits for the next chunk. The default is 30 s while the server has the
+                request, or else 2.5 s.
             tries: The maximum number of attempts per chunk.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
@@ -124,7 +124,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
         """Yield the chunks of ``name`` in order, each exactly once. To resume, pass a chunk number as ``first``.
 
         Raises:
-            RequestTimeout: A chunk did not arrive in ``tries`` attempts of ``timeout_s`` each.
+            RequestTimeout: A chunk did not arrive in ``tries`` attempts.
             Refused: The server rejected the request, or could not read a chunk.
         """
         check_frames([name])
@@ -306,6 +306,7 @@ STOP: Final = b"\x03"
 CHUNK: Final = b"\x11"
 END: Final = b"\x12"
 REFUSED: Final = b"\x13"
+UNKNOWN: Final = b"\x14"
 
 # A transfer must start below this chunk number, which limits how far a client can make the server seek.
 MAX_CHUNKS: Final = 2**32
@@ -384,20 +385,25 @@ class TransferClientMachine(PatternMachine[Chunk]):
     credit. So each arriving chunk clears the deadline, and ``take`` sets it again after the last unread one.
     """
 
-    def __init__(self, window: Window | None = None, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
+    wants_health = True
+
+    def __init__(self, window: Window | None = None, *, timeout_s: float | None = None, tries: int = TRIES) -> None:
         self._window = setting("window", window, Window())
         if not 1 <= self._window.chunks <= MAX_WINDOW or self._window.size_bytes < 1:
             raise ConfigurationError(f"{self._window} must have 1 to {MAX_WINDOW} chunks, and at least 1 byte")
-        check_times(timeout_s=timeout_s)
+        self._timing = AttemptTiming(timeout_s)
         check_counts(tries=tries)
         self.state = STATES.first
         self.refused = 0  # Counts invalid and out-of-sequence messages.
-        self._timeout_s = timeout_s
+        self._connection = ClientConnection(SERVER)
         self._tries = self._tries_left = tries
         self._sink = StreamSink(*self._window)
         self._name = b""
         self._first = 0
         self._attempt = 0
+        self._extensions_left = 0
+        # Whether the server has said that it does not work on the current attempt.
+        self._is_unknown_to_server = False
         self._deadline: float | None = None
 
     def fetch(self, now: float, name: bytes, first: int) -> list[Effect[Chunk]]:
@@ -410,6 +416,8 @@ class TransferClientMachine(PatternMachine[Chunk]):
         self._name = name
         self._first = first
         self._tries_left = self._tries
+        if self._connection.was_lost:
+            return [self._connection.replace(), *self._begin_attempt(now)]
         return self._begin_attempt(now)
 
     def cancel(self, now: float, call_id: int) -> list[Effect[Chunk]]:
@@ -432,8 +440,14 @@ class TransferClientMachine(PatternMachine[Chunk]):
                 self._deadline = None
                 return [DeliverItem(Chunk(frames[1]))]
 
-        # The only other valid messages end the transfer. They have the number that the next chunk would have had.
         message = decode_message(frames)
+        if message is not None:
+            header, _ = message
+            if header.kind == UNKNOWN:
+                self._is_unknown_to_server |= header.attempt == self._attempt
+                return []
+
+        # The only other valid messages end the transfer. They have the number that the next chunk would have had.
         if self.state is TransferClientState.FETCHING and message is not None:
             header, arguments = message
             is_expected = (header.attempt, header.number) == expected
@@ -448,7 +462,14 @@ class TransferClientMachine(PatternMachine[Chunk]):
 
     def progress(self, now: float, progress: Progress) -> None:
         if self._deadline is not None:
-            self._deadline = now + self._timeout_s
+            self._restart_timeout(now)
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._connection.update(health)
+
+    def _restart_timeout(self, now: float) -> None:
+        self._deadline = now + self._timing.timeout_s
+        self._extensions_left = self._timing.extensions
 
     def backlog_bytes(self, socket: str) -> float:
         """Do not limit the backlog, because the flow control window already does."""
@@ -462,7 +483,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         if self.state is not TransferClientState.FETCHING:
             return []
         if not self._sink.held_items:
-            self._deadline = now + self._timeout_s
+            self._restart_timeout(now)
         if grant is None:
             return []
         return [SendMessage(SERVER, [TransferHeader(CREDIT, self._attempt).encode(), encode_credit(grant)])]
@@ -471,13 +492,17 @@ class TransferClientMachine(PatternMachine[Chunk]):
         """Resume the transfer on a new connection, or fail with ``RequestTimeout`` after the last attempt."""
         if self._deadline is None or now < self._deadline:
             return []
+        if self._extensions_left and self._connection.has_delivered_all and not self._is_unknown_to_server:
+            self._extensions_left -= 1
+            self._deadline = now + self._timing.timeout_s
+            return []
         if self._tries_left:
             self._change_state(TransferClientEvent.TIMEOUT)
-            return [ReopenSocket(SERVER), *self._begin_attempt(now)]
+            return [self._connection.replace(), *self._begin_attempt(now)]
         self._change_state(TransferClientEvent.LAST_TIMEOUT)
-        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
+        waited = self._timing.describe(self._tries)
         error = RequestTimeout(f"chunk {self.next_number} did not arrive after {waited}")
-        return [ReopenSocket(SERVER), ReportError(error)]
+        return [self._connection.replace(), ReportError(error)]
 
     def next_deadline(self) -> float | None:
         return self._deadline
@@ -497,7 +522,8 @@ class TransferClientMachine(PatternMachine[Chunk]):
     def _begin_attempt(self, now: float) -> list[Effect[Chunk]]:
         self._tries_left -= 1
         self._attempt = (self._attempt + 1) % 2**32
-        self._deadline = now + self._timeout_s
+        self._is_unknown_to_server = False
+        self._restart_timeout(now)
         header = TransferHeader(FETCH, self._attempt, self.next_number)
         return [SendMessage(SERVER, [header.encode(), self._name, encode_credit(self._sink.begin())])]
 
@@ -549,12 +575,14 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
             self._transfers.pop(client, None)
             if len(self._transfers) >= self._max_transfers:
                 self.losses.add(TOO_MANY, limit=self._max_transfers)
-                return []
+                return [self._report_unknown(client, header)]
             self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, arguments[0], header.number))
 
         # From here on, a FETCH is treated as a CREDIT for the transfer that it has just created.
         transfer = self._transfers.get(client)
         grant = decode_credit(arguments)
+        if transfer is None and header.kind == CREDIT and grant is not None:
+            return [self._report_unknown(client, header)]
         if transfer is None or transfer.next_chunk.attempt != header.attempt:
             return self._count_invalid_message()
         if header.kind == STOP:
@@ -631,6 +659,10 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
 
     def _send(self, request: ChunkRequest, kind: bytes, *arguments: bytes) -> SendMessage:
         return SendMessage(CLIENTS, [request.client, _HEADER.pack(kind, request.attempt, request.number), *arguments])
+
+    def _report_unknown(self, client: bytes, header: TransferHeader) -> SendMessage:
+        """Tell a client that nobody works on its transfer, so that it does not mistake the silence for a slow read."""
+        return SendMessage(CLIENTS, [client, TransferHeader(UNKNOWN, header.attempt).encode()])
 
     def _count_invalid_message(self) -> list[Effect[ChunkRequest]]:
         self.refused += 1

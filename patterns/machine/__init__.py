@@ -17,6 +17,7 @@ Users hold a ``Handle``, which wraps a driver.
     handler_queue.py the requests of a server that runs its handler itself
     callers.py       the name of the authenticated client that has sent a message
     mismatches.py    tells a client that its server belongs to another pattern
+    attempts.py      how long a client waits for a reply before it sends its request again
     multiplexing.py  retry bookkeeping for clients with many requests in flight
     listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints

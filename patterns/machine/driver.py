@@ -301,6 +301,8 @@ class Driver(ABC, Generic[Item]):
         if self._is_due(now):
             if self._machine.wants_health:
                 self.report_health()
+                # A request that is sent now must be newer than the losses of connections that were just noticed.
+                now = self._now()
             try:
                 self.perform(self._machine.handle_timeout(now))
             except ORDINARY_ERRORS:

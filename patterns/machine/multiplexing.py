@@ -3,7 +3,7 @@
 Such a client cannot simply reconnect after each timeout, as Lazy Pirate does, because that would lose the replies to
 its other requests. It therefore records when and where it has sent each request.
 
-An *attempt* is one period of ``timeout_s``, and a *transmission* is one send of the request. An attempt usually begins
+An *attempt* is one wait (see attempts.py), and a *transmission* is one send of the request. An attempt usually begins
 with a transmission. It has a further one if the client reconnects or fails over, and none while no server is reachable.
 """
 
@@ -14,7 +14,8 @@ from collections import OrderedDict
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
-from zmesh.patterns.machine.protocol import ConnectionHealth, Frames, Progress, ReopenSocket
+from zmesh.patterns.machine.attempts import AttemptTiming, ClientConnection
+from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket
 
 # A transmission maps the name of each socket that was used to the send time, as in ``{"server": 12.5}``. It has several
 # entries if the request went to several servers at once.
@@ -28,12 +29,22 @@ DEFERRED_PER_REPLY: Final = 2
 class MultiplexedRequest:
     """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
 
-    __slots__ = ("attempts_left", "call_id", "frames", "retry_at", "sent_at", "transmissions", "uploaded_bytes")
+    __slots__ = (
+        "attempts_left",
+        "call_id",
+        "extensions_left",
+        "frames",
+        "retry_at",
+        "sent_at",
+        "transmissions",
+        "uploaded_bytes",
+    )
 
     def __init__(self, call_id: int, frames: Frames, tries: int) -> None:
         self.call_id = call_id
         self.frames = frames
         self.attempts_left = tries
+        self.extensions_left = 0
         # The current attempt began at ``sent_at``, and times out at ``retry_at``.
         self.sent_at = 0.0
         self.retry_at = 0.0
@@ -42,14 +53,24 @@ class MultiplexedRequest:
         # The client compares the length of this list with ``tries``, to limit how often a server runs the request.
         self.transmissions: list[Transmission] = []
 
-    def begin_attempt(self, now: float, timeout_s: float) -> None:
+    def begin_attempt(self, now: float, timing: AttemptTiming) -> None:
         self.attempts_left -= 1
+        self.extensions_left = timing.extensions
         self.sent_at = now
-        self.retry_at = now + timeout_s
+        self.retry_at = now + timing.timeout_s
         self.uploaded_bytes.clear()
 
+    def extend_attempt(self, now: float, timing: AttemptTiming) -> None:
+        self.extensions_left -= 1
+        self.retry_at = now + timing.timeout_s
 
-class ServerConnection:
+    def restart_timeout(self, now: float, timing: AttemptTiming) -> None:
+        """Give the attempt its whole time again, because a large message has delayed it until now."""
+        self.extensions_left = timing.extensions
+        self.retry_at = now + timing.timeout_s
+
+
+class ServerConnection(ClientConnection):
     """A client's connection to one server, which several requests share.
 
     Reopening a socket loses all replies that are still to come on it. This class compares the send times of requests
@@ -58,22 +79,14 @@ class ServerConnection:
     """
 
     def __init__(self, socket: str) -> None:
-        # The driver, which does the socket I/O, reports the real health later. Until then, an infinite ``ended_at``
-        # makes every transmission count as lost.
-        self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
-        self._socket = socket
+        super().__init__(socket)
         self._opened_at = -math.inf
         # These requests did not fit into the socket's queue. Some may have finished since.
         self.deferred_ids: OrderedDict[bytes, None] = OrderedDict()
 
-    @property
-    def is_host_responding(self) -> bool:
-        """Whether the connection is established, and the server's host acknowledges the data sent on it."""
-        return self.health.is_established and not self.health.is_unreachable
-
     def was_sent_since_reopen(self, request: MultiplexedRequest) -> bool:
         return any(
-            self._socket in send_times and send_times[self._socket] >= self._opened_at
+            self.socket in send_times and send_times[self.socket] >= self._opened_at
             for send_times in request.transmissions
         )
 
@@ -84,7 +97,7 @@ class ServerConnection:
     def defer(self, request_id: bytes, request: MultiplexedRequest) -> None:
         """Put a request aside, because the socket's queue was full. The failed transmission does not count."""
         if request.transmissions:
-            request.transmissions[-1].pop(self._socket, None)
+            request.transmissions[-1].pop(self.socket, None)
         request.transmissions = [send_times for send_times in request.transmissions if send_times]
         self.deferred_ids[request_id] = None
 
@@ -102,15 +115,15 @@ class ServerConnection:
         if not self.health.is_established:
             for request in requests:
                 for transmission in filter(self._is_current, request.transmissions):
-                    del transmission[self._socket]
+                    del transmission[self.socket]
                 request.transmissions = [send_times for send_times in request.transmissions if send_times]
         self._opened_at = now
         self.deferred_ids.clear()
-        return ReopenSocket(self._socket)
+        return self.replace()
 
     def _is_current(self, transmission: Mapping[str, float]) -> bool:
         """Whether a transmission used this socket after it was last opened, and after its last lost connection."""
-        sent_at = transmission.get(self._socket)
+        sent_at = transmission.get(self.socket)
         if sent_at is None:
             return False
         return sent_at >= self._opened_at and sent_at > self.health.ended_at

@@ -105,6 +105,8 @@ class ConnectionHealth(NamedTuple):
     ended_at: float
     # If true, the server's host does not acknowledge what the client sends.
     is_unreachable: bool = False
+    # If true, the server's host has not acknowledged the latest message yet. It is false where that cannot be read.
+    has_unacknowledged: bool = False
 
 
 # In the blocking API, each socket buffers at most this many incoming bytes while the user's own code runs.
@@ -126,7 +128,7 @@ class PatternMachine(Generic[Item]):
     read_ahead = 1
     # If true, the user wants only the newest messages, so dropping messages from a full buffer logs no warning.
     skips_messages = False
-    # If true, the driver calls ``update_health`` for each socket before it calls ``handle_timeout``.
+    # If true, ``update_health`` is called for each socket before ``handle_timeout``, and when a connection is lost.
     wants_health = False
     # If true, a blocking driver also runs the machine between the user's calls. Such a machine limits its unread
     # messages itself.

@@ -214,7 +214,7 @@ class MacSocket:
 
 def test_the_counters_of_macos_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "TCP_CONNECTION_INFO", 0x106, raising=False)
-    assert tcp_counters(MacSocket()) == TcpCounters(7000, 8000, has_send_queue=True)
+    assert tcp_counters(MacSocket()) == TcpCounters(7000, 8000, has_send_queue=True, has_unacknowledged=True)
 
 
 def test_a_system_without_counters_has_no_progress(monkeypatch: pytest.MonkeyPatch) -> None:

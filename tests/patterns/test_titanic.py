@@ -32,7 +32,7 @@ from zmesh.patterns import (
     TitanicServer,
 )
 from zmesh.patterns.lazy_pirate import SERVER
-from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, SendMessage
+from zmesh.patterns.machine.protocol import ConnectionHealth, DeliverItem, Effect, Frames, SendMessage
 from zmesh.patterns.majordomo import WORK_TIME, MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, Limits, WorkerMachine
 from zmesh.patterns.titanic import (
@@ -64,7 +64,7 @@ class Talk:
 
     def __init__(self, store: TitanicStore, new_id: Callable[[], bytes] = lambda: ID) -> None:
         self._store = store
-        self.machine = TitanicMachine(new_id, random.Random(1), callers=1, retry_s=5.0)
+        self.machine = TitanicMachine(new_id, random.Random(1), callers=1, work_s=30.0, retry_s=5.0)
         self.broker: list[tuple[str, list[bytes]]] = []
         self.open()
 
@@ -587,11 +587,11 @@ class StandardBroker(MajordomoBrokerMachine):
 
 
 class Office(PatternProcess):
-    """A Titanic with the default timers and a faultless disk, in a world with a broker."""
+    """A Titanic with a faultless disk, in a world with a broker."""
 
-    def __init__(self, host: Host, callers: int) -> None:
+    def __init__(self, host: Host, callers: int, timers: dict[str, float]) -> None:
         self.disk = Disk()
-        machine = TitanicMachine(self.disk.new_id, host.random("titanic"), callers=callers)
+        machine = TitanicMachine(self.disk.new_id, host.random("titanic"), callers=callers, **timers)
         super().__init__(host, machine, dict.fromkeys(machine.sockets, (BROKER, WORKERS)))
 
     def arrived(self, outcome: Any) -> None:
@@ -610,7 +610,7 @@ class Office(PatternProcess):
 
 @contextmanager
 def office_with(
-    workers: list[tuple[bytes, float]], broker: MajordomoBrokerMachine | None = None, callers: int = 4
+    workers: list[tuple[bytes, float]], broker: MajordomoBrokerMachine | None = None, callers: int = 4, **timers: float
 ) -> Iterator[tuple[World, Office, list[bytes]]]:
     """Start a broker, a Titanic, and a worker for each (service, work_s). The list has the requests that were begun."""
     runs: list[bytes] = []
@@ -618,7 +618,7 @@ def office_with(
         world.add(BROKER, lambda host: PatternProcess(host, broker or MajordomoBrokerMachine(), {})).start()
         for number, (service, work_s) in enumerate(workers):
             world.add(f"worker{number}", partial(SlowWorker, service=service, work_s=work_s, runs=runs)).start()
-        titanic = world.add(TITANIC, lambda host: Office(host, callers))
+        titanic = world.add(TITANIC, lambda host: Office(host, callers, timers))
         titanic.start()
         world.run_for(0.5)
         yield world, titanic.process, runs
@@ -628,7 +628,7 @@ def office_with(
 @pytest.mark.parametrize("broker", [MajordomoBrokerMachine, StandardBroker])
 @pytest.mark.parametrize(("work_s", "workers", "callers"), [(1.2, 1, 40), (12.0, 1, 4), (29.0, 2, 4)])
 def test_each_slow_request_runs_once(broker, work_s: float, workers: int, callers: int) -> None:
-    with office_with([(b"slow", work_s)] * workers, broker(), callers) as (world, office, runs):
+    with office_with([(b"slow", work_s)] * workers, broker(), callers, work_s=30.0) as (world, office, runs):
         ids = office.submit(b"slow", 2 * callers + 2)
         world.run_for(len(ids) * work_s / workers + 90.0)
         assert sorted(runs) == sorted(office.disk.answers) == ids
@@ -668,11 +668,49 @@ def test_a_slow_service_stops_no_other_unless_there_is_one_caller(callers: int, 
 
 @pytest.mark.computes
 def test_a_worker_that_exceeds_work_s_is_reported(caplog) -> None:
-    with office_with([(b"slow", 100.0)], MajordomoBrokerMachine(limits=Limits(work_s=200.0))) as (world, office, _):
+    with office_with([(b"slow", 1000.0)], MajordomoBrokerMachine(limits=Limits(work_s=2000.0))) as (world, office, _):
         office.submit(b"slow", 1)
-        world.run_for(33.0)
+        world.run_for(595.0)
+        assert office.machine.losses.total == 0
+        world.run_for(8.0)
         office.machine.losses.flush()
-    assert "no worker of b'slow' replied within work_s=30" in caplog.text
+    assert "no worker of b'slow' replied within work_s=600" in caplog.text
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize("broker", [MajordomoBrokerMachine, StandardBroker])
+@pytest.mark.parametrize("handler_s", [33.0, 95.0, 590.0])
+def test_work_of_up_to_ten_minutes_runs_once(broker, handler_s: float) -> None:
+    with office_with([(b"slow", handler_s)], broker(limits=Limits(work_s=600.0))) as (world, office, runs):
+        ids = office.submit(b"slow", 1)
+        world.run_for(handler_s + 3.0)
+        assert runs == list(office.disk.answers) == ids
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize("restart_s", [5.0, 65.0])
+def test_a_request_that_a_restarted_broker_lacks_is_noticed_within_30_s(restart_s: float) -> None:
+    with office_with([(b"slow", 500.0)] * 2, MajordomoBrokerMachine(limits=Limits(work_s=600.0))) as scene:
+        world, office, runs = scene
+        ids = office.submit(b"slow", 1)
+        world.run_for(restart_s)
+        world.hosts[BROKER].kill()
+        world.add("next broker", lambda host: PatternProcess(host, MajordomoBrokerMachine(), {})).start()
+        for host in world.hosts.values():
+            if isinstance(host.process, PatternProcess):
+                host.process.connected = dict.fromkeys(host.process.connected, ("next broker", WORKERS))
+        world.run_for(35.0)
+        assert runs == ids * 2
+
+
+@pytest.mark.computes
+def test_a_lost_connection_to_a_standard_broker_is_noticed_within_30_s() -> None:
+    with office_with([(b"slow", 500.0)] * 2, StandardBroker(limits=Limits(work_s=600.0))) as (world, office, runs):
+        ids = office.submit(b"slow", 1)
+        world.run_for(40.0)
+        office.machine.update_health("caller 0", ConnectionHealth(is_established=True, ended_at=40.0))
+        world.run_for(30.0)
+        assert runs == ids * 2
 
 
 @pytest.mark.computes
@@ -687,7 +725,7 @@ def test_a_request_may_wait_in_the_brokers_queue_for_longer_than_work_s() -> Non
 @pytest.mark.computes
 def test_replies_to_later_requests_do_not_hide_a_hung_worker() -> None:
     broker = StandardBroker(limits=Limits(work_s=200.0))
-    with office_with([(b"slow", 100.0), (b"slow", 2.0)], broker) as (world, office, _):
+    with office_with([(b"slow", 100.0), (b"slow", 2.0)], broker, work_s=30.0) as (world, office, _):
         office.submit(b"slow", 100)
         world.run_for(40.0)
         assert office.machine.losses.total == 1

@@ -155,12 +155,14 @@ def test_idle_clients_are_forgotten() -> None:
     server = TransferServerMachine(idle_s=10.0, transfers=1)
     fetch = [bytes.fromhex("01 00000001 0000000000000000"), b"film", bytes(16)]
     assert server.receive(0.0, CLIENTS, [b"A", *fetch]) == []
-    assert server.receive(0.0, CLIENTS, [b"B", *fetch]) == []
+    (unknown,) = server.receive(0.0, CLIENTS, [b"B", *fetch])
+    assert unknown.frames == [b"B", bytes.fromhex("14 00000001 0000000000000000")]
     assert server.losses.total == 1
     assert server.next_deadline() == 10.0
     server.handle_timeout(10.0)
     assert server.next_deadline() is None
-    assert server.receive(11.0, CLIENTS, [b"A", bytes.fromhex("02 00000001 0000000000000000"), CREDIT_4]) == []
+    (unknown,) = server.receive(11.0, CLIENTS, [b"A", bytes.fromhex("02 00000001 0000000000000000"), CREDIT_4])
+    assert unknown.frames == [b"A", bytes.fromhex("14 00000001 0000000000000000")]
     assert server.refused == 1
 
 

@@ -88,6 +88,8 @@ class PatternSocket:
         # These have the chosen ports instead of wildcards, so that the peers find a socket that replaces a torn one.
         self._bound_endpoints: list[str] = []
         self._machine = machine
+        # A rejected connection was last retried at this time, which has discarded the messages that were queued for it.
+        self._reconnected_at = -math.inf
         options = config.options or {}
         # Each endpoint that the socket connects to has a status. A status has a ``meter`` only while its connection is
         # established, so the methods below test the meter to find the live connections.
@@ -291,6 +293,8 @@ class PatternSocket:
             status = status_of(self._endpoint_statuses, address)
             if status is not None:
                 status.receive_event(event, value)
+                if event == zmq.Event.DISCONNECTED:
+                    self._report_lost_connection()
             self.wants_next_message = True
 
     def is_connected(self) -> bool:
@@ -303,11 +307,19 @@ class PatternSocket:
         if self._monitor is None:
             return ConnectionHealth(is_established=True, ended_at=-math.inf)
         self.read_events()
+        return self._observed_health()
+
+    def _report_lost_connection(self) -> None:
+        if self._machine.wants_health:
+            self._machine.update_health(self.name, self._observed_health())
+
+    def _observed_health(self) -> ConnectionHealth:
         readings = [status.meter.read() for status in self._endpoint_statuses if status.meter is not None]
         return ConnectionHealth(
             is_established=bool(readings),
-            ended_at=max(status.ended_at for status in self._endpoint_statuses),
+            ended_at=max(self._reconnected_at, *(status.ended_at for status in self._endpoint_statuses)),
             is_unreachable=any(counters is not None and counters.unanswered_s > 0 for counters in readings),
+            has_unacknowledged=any(counters is not None and counters.has_unacknowledged for counters in readings),
         )
 
     def note_message(self, *, is_valid: bool) -> None:
@@ -381,6 +393,8 @@ class PatternSocket:
             if status.needs_reconnect(now):
                 status.reset()
                 self.config.reconnect(self.socket, status.endpoint)
+                self._reconnected_at = now
+                self._report_lost_connection()
         if self._stall_detector is not None:
             # The detector must know a broker's workers, whose requests are reassigned once they are unreachable.
             workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()

@@ -102,7 +102,7 @@ class TcpCounters(NamedTuple):
     has_send_queue: bool  # More than one segment is unsent or unacknowledged.
     # For how long the peer's system has answered nothing, despite retransmissions or probes. Only Linux reports this.
     unanswered_s: float = 0.0
-    # Whether any data at all is unsent or unacknowledged. Only Linux reports this.
+    # Whether any data at all is unsent or unacknowledged.
     has_unacknowledged: bool = False
     # Whether the peer has closed the connection, even if there is unread data.
     has_hung_up: bool = False

@@ -184,7 +184,10 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             segment_bytes, queued_bytes, transmitted, retransmitted, received = _MACOS_TCP_INFO.unpack_from(info)
             has_send_queue = queued_bytes > segment_bytes
             is_closing = info[0] == _MACOS_CLOSE_WAIT
-            return TcpCounters(received, transmitted - retransmitted, has_send_queue, has_hung_up=is_closing)
+            sent = transmitted - retransmitted
+            return TcpCounters(
+                received, sent, has_send_queue, has_unacknowledged=queued_bytes > 0, has_hung_up=is_closing
+            )
 
         if hasattr(socket, "TCP_INFO") and sys.platform == "linux":  # other systems have another structure
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
