@@ -163,7 +163,7 @@ def test_idle_clients_are_forgotten() -> None:
     assert server.next_deadline() is None
     (unknown,) = server.receive(11.0, CLIENTS, [b"A", bytes.fromhex("02 00000001 0000000000000000"), CREDIT_4])
     assert unknown.frames == [b"A", bytes.fromhex("14 00000001 0000000000000000")]
-    assert server.refused == 1
+    assert server.refused == 0
 
 
 def test_a_client_that_stops_leaves_its_place_to_another() -> None:
