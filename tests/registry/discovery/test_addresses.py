@@ -8,13 +8,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.registry.discovery.clock import run_virtually
-from tests.support.namespaces import Machine, MachineFactory
+from tests.support.namespaces import MachineFactory
 from zmesh.base.config import parse_advertised
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
@@ -174,42 +175,23 @@ def test_a_namespace_is_another_machine(namespaces: MachineFactory) -> None:
     assert _machine_id_in("ip", "netns", "exec", machine.name) != machine_id()
 
 
-def test_a_change_of_address_is_seen(namespaces: MachineFactory) -> None:
-    (machine,) = namespaces(1)
-    program = (
-        "import asyncio\n"
-        "from zmesh.registry.discovery.addresses import usable_addresses, watch_addresses\n"
-        "async def main():\n"
-        "    changes = watch_addresses(0.05)\n"
-        "    change = asyncio.ensure_future(anext(changes))\n"
-        "    await asyncio.sleep(0)\n"  # the watcher has read what there is
-        "    print(*usable_addresses(), flush=True)\n"
-        "    print(*await change, flush=True)\n"
-        "    await changes.aclose()\n"
-        "asyncio.run(main())\n"
-    )
-    process = machine.start([sys.executable, "-c", program], stdout=subprocess.PIPE, cwd=ROOT)
-    assert process.stdout is not None
-    with process.stdout as output:
-        before = output.readline().split()
-        machine.run_ip("addr", "del", f"{machine.ipv4}/24", "dev", Machine.LINK)
-        after = output.readline().split()
-    assert process.wait(timeout=PATIENCE_S) == 0
-    assert before[0] == machine.ipv4
-    assert after == before[1:]
+def test_the_watch_yields_at_first_and_then_only_for_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The watch reads again after each yield. The reading after 4 finds that the caller may have seen 5 instead.
+    indexes = iter([2, 2, 2, 2, 3, 3, 3, 4, 5, 4])
+    read = []
 
+    def list_addresses() -> list[InterfaceAddress]:
+        read.append(next(indexes))
+        return [InterfaceAddress("10.0.0.1", "eth0", read[-1])]
 
-def test_nothing_is_yielded_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    readings = iter([["10.0.0.1"], ["10.0.0.1"], ["10.0.0.1"], ["10.0.0.2"], ["10.0.0.2"], ["10.0.0.1"]])
-    monkeypatch.setattr(addresses, "usable_addresses", lambda: next(readings))
+    async def main() -> None:
+        async with aclosing(watch_addresses(0.0)) as changes:
+            for expected in (2, 3, 4, 4):
+                await anext(changes)
+                assert read[-1] == expected
 
-    async def two_changes() -> list[tuple[str, ...]]:
-        changes = watch_addresses(0.0)
-        seen = [await anext(changes), await anext(changes)]
-        await changes.aclose()
-        return seen
-
-    assert asyncio.run(two_changes()) == [("10.0.0.2",), ("10.0.0.1",)]
+    monkeypatch.setattr(addresses, "list_addresses", list_addresses)
+    asyncio.run(main())
 
 
 # -- bootstrap addresses -----------------------------------------------------------------------------------------------

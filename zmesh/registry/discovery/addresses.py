@@ -33,7 +33,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import look_up
 from zmesh.base.records import MAX_HOSTS
 from zmesh.base.system import boot_identity
-from zmesh.base.system.network_interfaces import InterfaceChanges, list_addresses
+from zmesh.base.system.network_interfaces import InterfaceAddress, InterfaceChanges, list_addresses
 from zmesh.errors import ConfigurationError
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
@@ -41,7 +41,7 @@ WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
 ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = range(5)
 
 # The addresses are read at most once per interval. It is short, because a laptop that has changed its network is
-# unreachable until the next reading, and a reading takes only about 0.2 ms.
+# unreachable until the next reading, and a reading takes only about 0.5 ms.
 _WATCH_INTERVAL_S = 1.0
 # A reading follows a notification after this fraction of the interval, because a link and its addresses change one
 # after the other.
@@ -70,17 +70,12 @@ def usable_addresses() -> list[str]:
     return best_first(_interface_addresses())
 
 
-def connected_addresses() -> list[str]:
-    """The usable addresses of interfaces that are connected to a network now."""
-    return best_first(_interface_addresses(are_connected=True))
-
-
-def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
+def _interface_addresses() -> dict[str, str]:
     """Map each address of this machine to the name of its interface.
 
-    By default this includes disconnected interfaces, because they are an alternative if another link fails.
+    This includes disconnected interfaces, because they are an alternative if another link fails.
     """
-    return {each.host: each.interface for each in list_addresses() if each.is_connected or not are_connected}
+    return {address.host: address.interface for address in list_addresses()}
 
 
 def best_first(addresses: Iterable[str]) -> list[str]:
@@ -124,23 +119,25 @@ def resolve_interface(host: str) -> str:
     return found[0] if found else host
 
 
-async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...]]:
-    """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
+async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[None]:
+    """Yield each time an address or its interface changes, at most once within ``interval_s``.
 
-    Where the system announces no changes, this polls.
+    This also yields after the first interval, because the caller has read the addresses before the watch began. Where
+    the system announces no changes, this polls.
     """
     with closing(InterfaceChanges()) as changes:
-        known = (usable_addresses(), connected_addresses())
+        known: list[InterfaceAddress] | None = None
         while True:
             # The two sleeps add up to one interval. Between them, wait for the system's notification of a change.
             await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
-            await changes.wait(interval_s * _QUIET_INTERVALS)
+            if known is not None:
+                await changes.wait(interval_s * _QUIET_INTERVALS)
             await asyncio.sleep(interval_s * _SETTLE_SHARE)
-            usable = usable_addresses()
-            current = (usable, connected_addresses())
+            current = list_addresses()
             if current != known:
-                known = current
-                yield tuple(usable)
+                yield
+                # If the addresses have changed again meanwhile, the caller may have seen either state.
+                known = current if list_addresses() == current else None
 
 
 # -- which addresses a node announces ----------------------------------------------------------------------------------
@@ -440,8 +437,9 @@ class AnnouncementTracker:
             self._gone(known.node)
 
     def clear(self) -> None:
-        """Forget all announcements, so that they are reported again."""
-        self._known.clear()
+        """Treat all announcements as ended, so that those that still exist are reported again."""
+        for name in list(self._known):
+            self.forget(name)
         self._of_other_meshes.clear()
 
 

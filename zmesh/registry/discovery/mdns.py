@@ -22,13 +22,21 @@ A node announces itself when it starts and when its announcement or a network li
 reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
 when it starts and when its links change, and then again with exponential backoff, up to an hour (section 5.2). So if a
 link was broken for ten minutes, its nodes find each other at most ten minutes after it is back.
+
+A node runs mDNS on the loopback interface too, so that nodes of a machine without a network find each other. Only then
+does its announcement have loopback addresses. When its interfaces change, it opens all sockets again with an empty
+cache (section 10.3), because a socket's multicast membership ends with the interface, even if the address returns.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
+import socket
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import zeroconf
@@ -37,13 +45,14 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import MAX_HOSTS
+from zmesh.base.system.network_interfaces import InterfaceAddress, list_addresses
 from zmesh.registry.discovery.addresses import (
     Announcement,
     AnnouncementTracker,
     DiscoveredNode,
     best_first,
-    connected_addresses,
     instance_label,
+    is_loopback,
     is_numeric,
     machine_id,
 )
@@ -74,6 +83,8 @@ GOODBYE_PAUSE_S = 0.005
 QUERY = 0
 PTR = 12
 INTERNET = 1
+# This socket option of Linux has no name in Python.
+IP_MULTICAST_ALL = 49
 
 # Zeroconf raises ``RuntimeError`` if there is no network interface.
 _FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)
@@ -118,6 +129,8 @@ class MdnsDiscovery:
         self._port = port
         self._hosts = tuple(hosts)
         self._failed = failed
+        # The addresses for which the sockets were opened.
+        self._interfaces: list[InterfaceAddress] = []
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._info: AsyncServiceInfo | None = None
@@ -141,24 +154,17 @@ class MdnsDiscovery:
             await self._run_or_turn_off(self._open)
 
     async def update_hosts(self, hosts: Sequence[str]) -> None:
-        """Announce these addresses on the interfaces that are connected now, and query other nodes."""
+        """Announce these addresses on the interfaces that are connected now. Sends nothing if nothing has changed."""
         async with self._lock:
-            if self._state == "stopped":
-                return
-            self._hosts = tuple(hosts)
-            if self._zeroconf is None:
-                await self._run_or_turn_off(self._open)
-            else:
-                await self._run_or_turn_off(self._update_announcement)
-                self._restart_queries(FIRST_PAUSE_S)
+            if self._state != "stopped":
+                await self._run_or_turn_off(partial(self._follow_interfaces, tuple(hosts)))
 
     async def update_pairing_port(self, port: int) -> None:
         """Announce to other meshes the port at which a machine can ask to join this one; 0 for none."""
         async with self._lock:
             self._pairing_port = port
             self._change_count += 1
-            if self._zeroconf is not None:
-                await self._run_or_turn_off(self._update_announcement)
+            await self._run_or_turn_off(self._update_announcement)
 
     async def stop(self) -> None:
         """Withdraw the announcement and close every socket. Idempotent."""
@@ -171,37 +177,73 @@ class MdnsDiscovery:
             await action()
         except _FAILURES as error:
             await self._close()
-            reason = str(error) or type(error).__name__
-            self._state = f"failed: {reason}"
+            self._report_failure(str(error) or type(error).__name__)
+
+    def _report_failure(self, reason: str) -> None:
+        state = f"failed: {reason}"
+        if state != self._state:
+            self._state = state
             self._failed(
                 f"mDNS discovery is off ({reason}), so nodes on this network will not be found automatically: give "
                 "one of them as a bootstrap address (ZMESH_BOOTSTRAP=tcp://HOST:PORT)"
             )
 
+    async def _follow_interfaces(self, hosts: tuple[str, ...]) -> None:
+        have_hosts_changed = hosts != self._hosts
+        self._hosts = hosts
+        if not self._state.startswith("announcing") or _choose_interfaces(hosts) != self._interfaces:
+            await self._open()
+        elif have_hosts_changed:
+            await self._update_announcement()
+        else:
+            return
+        self._restart_queries(FIRST_PAUSE_S)
+
     async def _open(self) -> None:
-        interfaces = self._interfaces()
+        """Open sockets for the present interfaces, in place of any that are open."""
+        if self._zeroconf is not None:
+            # This unregisters the node without sending the goodbye, since the node stays.
+            self._zeroconf.zeroconf.generate_unregister_all_services()
+            await self._close()
+        self._other_nodes.clear()
+        self._interfaces = _choose_interfaces(self._hosts)
         self._info = self._describe()
-        self._zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=_ip_version(interfaces))
-        await self._zeroconf.zeroconf.async_wait_for_start()
-        self._check_multicast()
+        local_hosts = [address.host for address in self._interfaces]
+        self._zeroconf = AsyncZeroconf(interfaces=local_hosts, ip_version=_ip_version(local_hosts))
+        instance = self._zeroconf.zeroconf
+        await instance.async_wait_for_start()
+        if not instance.engine.senders:
+            raise RuntimeError("no network interface supports multicast")
+        if not self._lan_interfaces():
+            _ignore_other_interfaces(instance)
         # ``cooperating_responders`` skips the check whether the name is taken, which takes 0.7 s. The check is
         # unnecessary, because the name contains a hash of the mesh and the node.
         self._track_repetitions(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
-        self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
+        self._browser = AsyncServiceBrowser(instance, SERVICE_TYPE, handlers=[self._on_change])
         self._tasks.supervise("mDNS announcement", self._watch_alone)
         self._restart_queries(ASK_AGAIN.first_s)
-        self._state = f"announcing on {', '.join(interfaces)}"
+        self._set_state_from_sockets(instance)
+
+    def _lan_interfaces(self) -> list[str]:
+        return [address.host for address in self._interfaces if not is_loopback(address.host)]
+
+    def _set_state_from_sockets(self, instance: zeroconf.Zeroconf) -> None:
+        """Zeroconf skips an interface on which it cannot use multicast, so only its sockets show the state."""
+        bound = {_without_zone(sender.sock_name[0]) for sender in instance.engine.senders}
+        wanted = self._lan_interfaces() or [address.host for address in self._interfaces]
+        working = ", ".join(host for host in wanted if _without_zone(host) in bound)
+        missing = ", ".join(host for host in wanted if _without_zone(host) not in bound)
+        if not working:
+            self._report_failure(f"cannot use multicast on {missing}")
+        elif missing:
+            self._state = f"announcing on {working}; cannot use multicast on {missing}"
+        else:
+            self._state = f"announcing on {working}"
 
     async def _update_announcement(self) -> None:
-        if self._zeroconf is None:
-            return
-        interfaces = self._interfaces()
-        self._info = self._describe()
-        # Update first: opening sockets for new interfaces announces the present registration on all interfaces.
-        self._track_repetitions(await self._zeroconf.async_update_service(self._info))
-        await self._zeroconf.async_update_interfaces(interfaces, _ip_version(interfaces))
-        self._check_multicast()
-        self._state = f"announcing on {', '.join(interfaces)}"
+        if self._zeroconf is not None:
+            self._info = self._describe()
+            self._track_repetitions(await self._zeroconf.async_update_service(self._info))
 
     async def _close(self) -> None:
         await self._tasks.close()
@@ -217,26 +259,12 @@ class MdnsDiscovery:
         if opened is not None:
             await _withdraw_announcement(opened.zeroconf)
             await opened.async_close()
-        self._other_nodes.clear()
         self._resolving.clear()
 
-    def _interfaces(self) -> list[str]:
-        """Return the local addresses to run mDNS on: the announced ones, or all if none of those is local (NAT)."""
-        local = connected_addresses()
-        chosen = [host for host in self._hosts if host in local] or local
-        if not chosen:
-            raise RuntimeError("this machine has no network interface with an address")
-        # Linux has no IPv6 multicast on loopback, which Zeroconf would log as a warning. IPv4 reaches the same nodes.
-        if "127.0.0.1" in chosen:
-            return [host for host in chosen if host != "::1"]
-        return chosen
-
-    def _check_multicast(self) -> None:
-        if self._zeroconf is not None and not self._zeroconf.zeroconf.engine.senders:
-            raise RuntimeError("no network interface supports multicast")
-
     def _describe(self) -> AsyncServiceInfo:
-        addresses = [host.partition("%")[0] for host in self._hosts if is_numeric(host)]
+        addresses = [_without_zone(host) for host in self._hosts if is_numeric(host)]
+        if self._lan_interfaces():
+            addresses = [host for host in addresses if not is_loopback(host)]
         if not addresses:
             raise RuntimeError(
                 f"none of the advertised hosts is an IP address: {', '.join(self._hosts) or 'there are none'}"
@@ -336,6 +364,39 @@ class MdnsDiscovery:
         self._other_nodes.consider(info.name, seen, is_client=text.get(b"client") == "1")
 
 
+def _choose_interfaces(hosts: Sequence[str]) -> list[InterfaceAddress]:
+    """The local addresses to run mDNS on: one for loopback, and one per family for each interface of ``hosts``."""
+    local = {each.host: each for each in list_addresses() if each.is_connected and each.has_multicast}
+    # Linux has no IPv6 multicast on loopback, so IPv4 is preferred.
+    loopback = [host for host in ("127.0.0.1", "::1") if host in local][:1]
+    numeric = [host for host in hosts if is_numeric(host)]
+    announced = [host for host in numeric if host in local or is_loopback(host)]
+    # If no announced address is local, the node is behind a NAT, and any interface may lead to the other nodes.
+    on_lan = [host for host in announced or best_first(local) if not is_loopback(host)]
+    # A socket can join a multicast group only once on each interface.
+    chosen: dict[tuple[int | str, bool], InterfaceAddress] = {}
+    for host in loopback + on_lan:
+        address = local[host]
+        is_ipv6 = ":" in host
+        chosen.setdefault((address.index or address.interface, is_ipv6), address)
+    if not chosen:
+        raise RuntimeError("this machine has no network interface with an address")
+    return list(chosen.values())
+
+
+def _ignore_other_interfaces(instance: zeroconf.Zeroconf) -> None:
+    """Receive multicast only from the interfaces on which ``instance`` has joined the group.
+
+    By default, Linux also delivers it from those on which another program has joined. Zeroconf would answer those
+    queries by unicast, and so send loopback addresses to the LAN.
+    """
+    if sys.platform == "linux":
+        for reader in instance.engine.readers:
+            # Some sandboxes lack the option.
+            with suppress(OSError):
+                reader.sock.setsockopt(socket.IPPROTO_IP, IP_MULTICAST_ALL, 0)
+
+
 async def _withdraw_announcement(instance: zeroconf.Zeroconf) -> None:
     """Send the goodbye packets (RFC 6762, section 10.1), so that closing ``instance`` has none left to wait for."""
     goodbye = instance.generate_unregister_all_services()
@@ -345,6 +406,10 @@ async def _withdraw_announcement(instance: zeroconf.Zeroconf) -> None:
     for _ in range(GOODBYES - 1):
         await asyncio.sleep(GOODBYE_PAUSE_S)
         instance.async_send(goodbye)
+
+
+def _without_zone(host: str) -> str:
+    return host.partition("%")[0]
 
 
 def _number(text: str) -> int:
