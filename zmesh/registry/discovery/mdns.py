@@ -254,11 +254,11 @@ class MdnsDiscovery:
         self._browser = None
         if browser is not None:
             await browser.async_cancel()
-        opened = self._zeroconf
-        self._zeroconf = None
-        if opened is not None:
-            await _withdraw_announcement(opened.zeroconf)
-            await opened.async_close()
+        if self._zeroconf is not None:
+            await _withdraw_announcement(self._zeroconf.zeroconf)
+            await self._zeroconf.async_close()
+            # If this task is cancelled before here, ``stop`` finishes the closing.
+            self._zeroconf = None
         self._resolving.clear()
 
     def _describe(self) -> AsyncServiceInfo:
