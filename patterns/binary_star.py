@@ -15,7 +15,6 @@ import enum
 import struct
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final, Generic, NamedTuple
 
 import zmq
@@ -84,9 +83,9 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
         *,
         is_primary: bool,
         pulse: Pulse | None = None,
-        waiting: int = 1000,
-        fair_queuing: bool = False,
-        skip_disconnected: bool = False,
+        waiting: int | None = None,
+        fair_queuing: bool = True,
+        skip_disconnected: bool | None = None,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -101,18 +100,19 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
             peer: The other server's ``own`` address.
             is_primary: Whether this server becomes active first. Set it on exactly one of the two servers.
             pulse: The heartbeat interval and timeout.
-            waiting: The maximum number of unanswered requests. Further requests are dropped.
-            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
-            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
+            waiting: The maximum number of unanswered requests. By default, only their memory is limited.
+            fair_queuing: Whether the clients take turns. Otherwise, requests are served in order of arrival.
+            skip_disconnected: Whether to skip a disconnected client's queued requests. By default, only zmesh's own.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ options for the listening sockets.
             peer_options: ZeroMQ options for the socket that connects to ``peer``.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        check_counts(waiting=waiting)
+        if waiting is not None:
+            check_counts(waiting=waiting)
         now_ms = time.time_ns() // 10**6
-        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        overload = OverloadOptions(fair_queuing, skip_disconnected, options)
         self._machine = BinaryStarMachine(
             is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, waiting=waiting, overload=overload
         )
@@ -122,7 +122,7 @@ class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequ
             zmq.ROUTER,
             bind=[clients],
             puts_names_in_routing_ids=True,
-            reports_departures=skip_disconnected,
+            reports_departures=overload.needs_departures,
             queue_option=SNDHWM_OPTION,
             options=options,
             max_frame_bytes=max_frame_bytes,
@@ -156,9 +156,8 @@ class BinaryStarServer(_BinaryStarServer[Value], PollableHandle[BinaryStarReques
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
-        requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
         try:
-            for request in requests:
+            for request in requests_in_turn(self._driver, queue, for_s):
                 if not self._machine.may_serve(request):
                     self._machine.hold_or_drop(request)
                     continue
@@ -182,9 +181,8 @@ class AsyncBinaryStarServer(_BinaryStarServer[Value], AsyncHandle[BinaryStarRequ
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
-        next_request = partial(next_in_turn, self._driver, queue) if queue.chooses_requests else self._driver.next
         while True:
-            request = await next_request()
+            request = await next_in_turn(self._driver, queue)
             if not self._machine.may_serve(request):
                 self._machine.hold_or_drop(request)
                 continue
@@ -365,7 +363,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         is_primary: bool,
         started_at_ms: int,
         pulse: Pulse | None = None,
-        waiting: int = 1000,
+        waiting: int | None = None,
         overload: OverloadOptions | None = None,
         holds_data: bool = False,
     ) -> None:

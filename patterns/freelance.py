@@ -15,7 +15,6 @@ import asyncio
 import enum
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final, Generic
 
 import zmq
@@ -29,7 +28,7 @@ from zmesh.patterns.machine.attempts import TRIES, AttemptTiming
 from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_turn, recount_requests, requests_in_turn
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, RequestHandler
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, OWN_CLIENT, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
@@ -86,6 +85,7 @@ class _FreelanceClient(Handle[list[bytes]], Generic[Value]):
                 [endpoint],
                 options=options,
                 max_frame_bytes=max_frame_bytes,
+                routing_id_prefix=OWN_CLIENT,
                 zero_copy_receive=self._codec.encodes_values,
             )
             for endpoint in servers
@@ -139,9 +139,9 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         endpoint: str,
         *,
         public_endpoint: str = "",
-        waiting: int = 1000,
-        fair_queuing: bool = False,
-        skip_disconnected: bool = False,
+        waiting: int | None = None,
+        fair_queuing: bool = True,
+        skip_disconnected: bool | None = None,
         codec: CodecChoice[Value] = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -152,23 +152,25 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         Args:
             endpoint: The address at which to listen.
             public_endpoint: The address that clients use, if it differs. Only clients with a ROUTER socket need it.
-            waiting: The maximum number of unanswered requests. Further requests are dropped.
-            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
-            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
+            waiting: The maximum number of unanswered requests. By default, only their memory is limited.
+            fair_queuing: Whether the clients take turns. Otherwise, requests are served in order of arrival.
+            skip_disconnected: Whether to skip a disconnected client's queued requests. By default, only zmesh's own.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        check_counts(waiting=waiting)
+        if waiting is not None:
+            check_counts(waiting=waiting)
         endpoint, public_endpoint = endpoints_of([endpoint, public_endpoint])
-        self._machine = FreelanceServerMachine(waiting, OverloadOptions(fair_queuing, skip_disconnected))
+        overload = OverloadOptions(fair_queuing, skip_disconnected, options)
+        self._machine = FreelanceServerMachine(waiting, overload)
         self._codec: FrameCodec[Value] = codec_of(codec, max_frame_bytes)
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
             puts_names_in_routing_ids=True,
-            reports_departures=skip_disconnected,
+            reports_departures=overload.needs_departures,
             queue_option=SNDHWM_OPTION,
             options=options,
             # Clients that follow the specification address the server by this routing id.
@@ -198,9 +200,8 @@ class FreelanceServer(_FreelanceServer[Value], PollableHandle[FreelanceRequest])
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
-        requests = requests_in_turn(self._driver, queue, for_s) if queue.chooses_requests else self._driver.items(for_s)
         try:
-            for request in requests:
+            for request in requests_in_turn(self._driver, queue, for_s):
                 with self._driver.handling(request, request.address[0]):
                     frames = handler.call(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
@@ -222,11 +223,10 @@ class AsyncFreelanceServer(_FreelanceServer[Value], AsyncHandle[FreelanceRequest
         check_counts(at_once=at_once)
         handler = RequestHandler(handle, self._codec, raise_errors)
         queue = self._machine.queue
-        next_request = partial(next_in_turn, self._driver, queue) if queue.chooses_requests else self._driver.next
 
         async def serve_one_by_one() -> None:
             while True:
-                request = await next_request()
+                request = await next_in_turn(self._driver, queue)
                 with self._driver.handling(request, request.address[0]):
                     frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
@@ -640,11 +640,11 @@ _UNSUPPORTED: Final = (ClientProtocol.MAJORDOMO, ClientProtocol.TRANSFER)
 class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     """Answers pings, and delivers requests to the handler.
 
-    ``waiting`` is the maximum number of unanswered requests. The server drops any further request, and the client
-    retries on another server.
+    If set, ``waiting`` is the maximum number of unanswered requests. The client retries a dropped request on another
+    server.
     """
 
-    def __init__(self, waiting: int, overload: OverloadOptions | None = None) -> None:
+    def __init__(self, waiting: int | None, overload: OverloadOptions | None = None) -> None:
         self.refused = 0
         self.queue = HandlerQueue(waiting, overload, self.losses, placeholder=FreelanceRequest((), ()))
 

@@ -17,7 +17,7 @@ from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine.attempts import TIMEOUT_S, TRIES, AttemptTiming, ClientConnection
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
+from zmesh.patterns.machine.handlers import OWN_CLIENT, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
@@ -50,7 +50,7 @@ def client_socket(
         endpoint,
         options=options,
         max_frame_bytes=max_frame_bytes,
-        routing_id_prefix=ACCEPTS_ERRORS,
+        routing_id_prefix=OWN_CLIENT,
         zero_copy_receive=codec.encodes_values,
     )
 

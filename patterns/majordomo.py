@@ -34,7 +34,7 @@ from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.attempts import TRIES
 from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ErrorReply
+from zmesh.patterns.machine.handlers import OWN_STREAMING_CLIENT, ErrorReply
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
@@ -70,7 +70,7 @@ from zmesh.patterns.paranoid_pirate import (
     WorkerMessage,
     WorkerQueueMachine,
 )
-from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE, COUNTS_PARTS, LEAVE_CODE, PART_COUNT, parts_lost
+from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE, LEAVE_CODE, PART_COUNT, parts_lost
 
 
 class _MajordomoBroker(QueueHandle):
@@ -80,8 +80,8 @@ class _MajordomoBroker(QueueHandle):
         *,
         pulse: Pulse | None = None,
         limits: Limits | None = None,
-        fair_queuing: bool = False,
-        skip_disconnected: bool = False,
+        fair_queuing: bool = True,
+        skip_disconnected: bool | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -92,12 +92,13 @@ class _MajordomoBroker(QueueHandle):
             endpoint: The address at which to listen for clients and workers, which may use protocol version 1 or 2.
             pulse: The heartbeat interval and timeout.
             limits: When to drop a request, or to consider a busy worker lost.
-            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
-            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
+            fair_queuing: Whether the clients take turns. Otherwise, requests are served in order of arrival.
+            skip_disconnected: Whether to skip a disconnected client's queued requests. By default, only zmesh's own.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
+        overload = OverloadOptions(fair_queuing, skip_disconnected, options)
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
@@ -105,11 +106,11 @@ class _MajordomoBroker(QueueHandle):
             max_frame_bytes=max_frame_bytes,
             has_workers=True,
             routing_id_prefix=ACCEPTS_LEAVE,
-            reports_departures=skip_disconnected,
+            reports_departures=overload.needs_departures,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
             queue_option=SNDHWM_OPTION,
         )
-        self._machine = MajordomoBrokerMachine(pulse, limits, OverloadOptions(fair_queuing, skip_disconnected))
+        self._machine = MajordomoBrokerMachine(pulse, limits, overload)
         # Clients and workers share one socket. The reused state machines know it by the name ``WORKERS``.
         self._drive(self._machine, {WORKERS: config}, context)
 
@@ -202,7 +203,7 @@ class _MajordomoClient(Handle[list[bytes]], Generic[Value]):
         self._raw_codec = FrameCodec(max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         if version == 2:
-            config = replace(config, routing_id_prefix=COUNTS_PARTS)
+            config = replace(config, routing_id_prefix=OWN_STREAMING_CLIENT)
         self._drive(self._machine, {SERVER: config}, context)
 
     def _codec_for(self, service: bytes) -> FrameCodec[Value]:

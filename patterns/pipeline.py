@@ -331,6 +331,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def __init__(self, pulse: Pulse | None, limits: Limits) -> None:
         super().__init__(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
+        self._limit_bytes = math.inf
         self._number = 0
         # Tasks with lower numbers belong to an earlier call of ``results``, so their failures are not reported.
         self._first_wanted_number = 1

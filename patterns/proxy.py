@@ -139,8 +139,8 @@ class _RequestProxy(NamedListener):
         *,
         waiting: int = MAX_WAITING,
         waiting_s: float = WAITING_S,
-        fair_queuing: bool = False,
-        skip_disconnected: bool = False,
+        fair_queuing: bool = True,
+        skip_disconnected: bool | None = None,
         max_backlog_bytes: int | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
@@ -157,7 +157,7 @@ class _RequestProxy(NamedListener):
                 bind=clients,
                 options=options,
                 max_frame_bytes=max_frame_bytes,
-                reports_departures=skip_disconnected,
+                reports_departures=overload.needs_departures,
                 queue_option=SNDHWM_OPTION,
                 max_backlog_bytes=limit_bytes,
             ),
@@ -197,7 +197,7 @@ class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
 # Queued requests are retried at this interval, because ZeroMQ does not signal when a server connects.
 POLL_INTERVAL_S: Final = 0.05
 # A proxy forwards requests to busy servers too, and cannot skip those.
-OVERLOAD_ADVICE: Final = "use a ParanoidPirateQueue with skip_disconnected=True"
+OVERLOAD_ADVICE: Final = "use a ParanoidPirateQueue, which can skip their requests"
 
 TOO_MANY: Final = "%(owner)s dropped %(count)d request(s), because %(limit)d were waiting for a server: raise waiting="
 EXPIRED: Final = (
@@ -211,7 +211,12 @@ class _WaitingRequest(NamedTuple):
 
     @property
     def address(self) -> Frames:
-        return self.frames[:1]
+        # The second frame is the request number of a client that sends one.
+        return self.frames[:2]
+
+    @property
+    def body(self) -> Frames:
+        return self.frames[2:]
 
 
 class RequestProxyMachine(PatternMachine[None]):
@@ -230,10 +235,8 @@ class RequestProxyMachine(PatternMachine[None]):
         self._max_waiting = waiting
         self._waiting_s = waiting_s
         self._overload = OverloadPolicy(overload, self.losses, OVERLOAD_ADVICE)
-        self._waiting: RequestQueue[_WaitingRequest] = self._overload.new_queue()
+        self._waiting: RequestQueue[_WaitingRequest] = RequestQueue(self._overload)
         self._limit_bytes = limit_bytes
-        # This is the size of the waiting requests, or None if the queue has removed some since they were measured.
-        self._waiting_bytes: int | None = 0
         # If the driver cannot send a request, it passes only the frames back to ``unsent``. So the expiry time of the
         # latest request is kept here.
         self._last_sent_expires_at = 0.0
@@ -256,7 +259,7 @@ class RequestProxyMachine(PatternMachine[None]):
         return []
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
-        self._count_removed(self._overload.disconnected(routing_id, [self._waiting]))
+        self._dropped += self._overload.disconnected(routing_id, [self._waiting])
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         """Requeue a request that no server could accept, or drop a reply whose client has disconnected."""
@@ -265,7 +268,6 @@ class RequestProxyMachine(PatternMachine[None]):
             self._overload.reply_unsent(frames[0], self._answers)
         else:
             self._waiting.appendleft(_WaitingRequest(self._last_sent_expires_at, frames))
-            self._add_bytes(held_bytes(frames))
             self._try_at = now + POLL_INTERVAL_S
         return []
 
@@ -276,14 +278,13 @@ class RequestProxyMachine(PatternMachine[None]):
         that deadline.
         """
         expired = self._waiting.remove_oldest_while(lambda request: request.expires_at <= now)
-        self._count_removed(expired)
+        self._dropped += expired
         self.losses.add(EXPIRED, expired, limit_s=self._waiting_s)
         if not self._waiting:
             self._try_at = None
             return []
         self._try_at = now
         self._last_sent_expires_at, frames = self._waiting.popleft()
-        self._add_bytes(-held_bytes(frames))
         return [SendMessage(SERVERS, frames)]
 
     def next_deadline(self) -> float | None:
@@ -293,34 +294,18 @@ class RequestProxyMachine(PatternMachine[None]):
         return len(self._waiting) + sum(1 for _ in unread)
 
     def _enqueue(self, request: _WaitingRequest) -> None:
-        """Queue a request behind others. If it does not fit, drop it, or with ``fair_queuing`` perhaps others."""
+        """Queue a request behind others. If it does not fit, drop it, or those of a client that has more."""
         size_bytes = held_bytes(request.frames)
         while self._waiting:
             if len(self._waiting) >= self._max_waiting:
                 self.losses.add(TOO_MANY, limit=self._max_waiting)
-            elif self._limit_bytes < math.inf and self._measure() + size_bytes > self._limit_bytes:
+            elif self._waiting.size_bytes + size_bytes > self._limit_bytes:
                 self.losses.add(TOO_FAR_BEHIND, limit=self._limit_bytes)
             else:
                 break
+            self._dropped += 1
             if not self._waiting.make_room(request.frames[0]):
-                self._dropped += 1
                 return
-            self._count_removed(1)
         self._waiting.append(request)
-        self._add_bytes(size_bytes)
-        if self._limit_bytes == math.inf and self._measure() >= BACKLOG_BYTES:
+        if self._limit_bytes == math.inf and self._waiting.size_bytes >= BACKLOG_BYTES:
             self.losses.warn(BEHIND, limit_mib=BACKLOG_BYTES // 2**20)
-
-    def _count_removed(self, requests: int) -> None:
-        if requests:
-            self._dropped += requests
-            self._waiting_bytes = None
-
-    def _add_bytes(self, size_bytes: int) -> None:
-        if self._waiting_bytes is not None:
-            self._waiting_bytes += size_bytes
-
-    def _measure(self) -> int:
-        if self._waiting_bytes is None:
-            self._waiting_bytes = sum(held_bytes(request.frames) for request in self._waiting)
-        return self._waiting_bytes

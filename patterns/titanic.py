@@ -39,7 +39,7 @@ from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.codec import Value
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, error_in
+from zmesh.patterns.machine.handlers import OWN_CLIENT, ErrorReply, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
@@ -245,7 +245,7 @@ class _TitanicServer(Handle[DiskJob]):
             pulse=pulse,
         )
         config = SocketConfig(
-            zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes, routing_id_prefix=ACCEPTS_ERRORS
+            zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes, routing_id_prefix=OWN_CLIENT
         )
         self._drive(self._machine, dict.fromkeys(self._machine.sockets, config), context)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
+import math
+import time
 from collections.abc import Iterator
 from typing import Final, Generic
 
@@ -11,11 +12,14 @@ from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.driver import Driver
 from zmesh.patterns.machine.handlers import ErrorReply, accepts_errors
 from zmesh.patterns.machine.loss_reporter import LossReporter
-from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, Request, RequestQueue
+from zmesh.patterns.machine.overload import TOO_LARGE, OverloadOptions, OverloadPolicy, Request, RequestQueue
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, SendMessage
 
 # This is the name of the socket on which a server talks to its clients.
 CLIENTS: Final = "clients"
+# Between two requests, a server looks for new and departed clients, but at most this often. Looking costs as much as
+# a quick request.
+REFRESH_S: Final = 0.01
 
 TOO_MANY: Final = "%(owner)s dropped %(count)d request(s), because %(limit)d were unanswered: raise waiting="
 ABANDONED: Final = (
@@ -26,47 +30,70 @@ ABANDONED: Final = (
 class HandlerQueue(Generic[Request]):
     """Limits a server's unanswered requests, and passes them to the handler. Part of a state machine, without I/O.
 
-    By default, a request is delivered when it arrives, and waits in the driver. With an overload option, it waits here,
-    because the next request can be chosen only when the handler is free. The driver then gets one ``placeholder`` for
-    each request, which ``requests_in_turn`` and ``next_in_turn`` exchange for the request whose turn it is.
+    Requests wait here, because the next one can be chosen only when the handler is free. The driver gets one
+    ``placeholder`` for each, which ``requests_in_turn`` and ``next_in_turn`` exchange for the request whose turn it is.
     """
 
-    def __init__(self, limit: int, options: OverloadOptions | None, losses: LossReporter, placeholder: Request) -> None:
+    def __init__(
+        self, limit: int | None, options: OverloadOptions | None, losses: LossReporter, placeholder: Request
+    ) -> None:
         # A request counts from ``admit`` until ``answer``, ``abandon`` or ``discard``.
         self.unanswered = 0
-        self._limit = limit
+        # The queue's knowledge of the clients is too old from this time on.
+        self.refresh_at = 0.0
+        self._limit = math.inf if limit is None else limit
         self._losses = losses
         self._policy = OverloadPolicy(options, losses)
-        self.chooses_requests = self._policy.groups_by_client
-        self._waiting: RequestQueue[Request] = self._policy.new_queue()
-        self._placeholder = placeholder
-        self._unread_placeholders = 0
+        self._limit_bytes = self._policy.options.limit_bytes
+        self._waiting: RequestQueue[Request] = RequestQueue(self._policy)
+        # A request that waits alone stays here, and ``_waiting`` is empty. perf/patterns.py measures this fast path.
+        self._only: Request | None = None
+        self._placeholder = DeliverItem(placeholder)
+        # The driver still has this many placeholders of requests that were skipped or dropped.
+        self._spare_placeholders = 0
         self._reply_count = 0
         self._reported_at_close = 0
 
     def admit(self, client: bytes) -> bool:
         """Count a new request, or return False if it must be dropped."""
-        if self.unanswered < self._limit:
-            self.unanswered += 1
-            return True
-        self._losses.add(TOO_MANY, limit=self._limit)
-        return self._waiting.make_room(client)
+        while self.unanswered >= self._limit or self._waiting.size_bytes >= self._limit_bytes:
+            if self.unanswered >= self._limit:
+                self._losses.add(TOO_MANY, limit=self._limit)
+            else:
+                self._losses.add(TOO_LARGE, service="")
+            if not self._waiting.make_room(client):
+                return False
+            self._forget_removed(1)
+        self.unanswered += 1
+        return True
 
     def deliver(self, request: Request) -> list[Effect[Request]]:
         """Queue an admitted request for the handler."""
-        if not self.chooses_requests:
-            return [DeliverItem(request)]
-        self._waiting.append(request)
-        return self.deliver_placeholders(self._unread_placeholders)
-
-    def deliver_placeholders(self, unread: int) -> list[Effect[Request]]:
-        """Give the driver, which has ``unread`` placeholders, enough for all waiting requests."""
-        self._unread_placeholders = max(unread, len(self._waiting))
-        return [DeliverItem(self._placeholder) for _ in range(unread, len(self._waiting))]
+        if self._only is None and not self._policy.waiting_count:
+            self._only = request
+        elif not self._all_waiting().append(request):
+            self.unanswered -= 1
+            return []
+        if self._spare_placeholders:
+            self._spare_placeholders -= 1
+            return []
+        return [self._placeholder]
 
     def take(self) -> Request | None:
-        """Remove and return the request whose turn it is. Returns None if all were skipped."""
-        return self._waiting.popleft() if self._waiting else None
+        """Exchange a placeholder for the request whose turn it is. Returns None if all were skipped."""
+        request = self._only
+        if request is not None:
+            self._only = None
+            return request
+        if self._policy.waiting_count:
+            return self._waiting.popleft()
+        self._spare_placeholders = max(self._spare_placeholders - 1, 0)
+        return None
+
+    def replace_placeholders(self, unread: int) -> list[Effect[Request]]:
+        """Give the driver, which has ``unread`` placeholders, enough for all waiting requests. Ctrl-C can lose one."""
+        self._spare_placeholders = 0
+        return [self._placeholder] * (len(self._all_waiting()) - unread)
 
     def answer(self, request: Request, body: Frames) -> list[Effect[Request]]:
         """Send a reply. An error reply is sent only to a client that understands it."""
@@ -78,10 +105,8 @@ class HandlerQueue(Generic[Request]):
 
     def abandon(self, item: Request) -> None:
         """Forget a delivered item that will never be answered."""
-        if item is self._placeholder:
-            self._unread_placeholders = 0
-            if self.take() is None:
-                return
+        if item is self._placeholder.item and self.take() is None:
+            return
         self.unanswered -= 1
         if self._reported_at_close:
             self._reported_at_close -= 1
@@ -99,25 +124,52 @@ class HandlerQueue(Generic[Request]):
 
     def recount(self, unread: int) -> list[Effect[Request]]:
         """Correct the count after an exception has ended ``serve``, perhaps with a request that nobody holds now."""
-        self._waiting = self._policy.new_queue(self._waiting)
-        self.unanswered = len(self._waiting) if self.chooses_requests else unread
-        return self.deliver_placeholders(unread) if self.chooses_requests else []
+        self._policy.repair([self._waiting])
+        self.unanswered = len(self._all_waiting())
+        return self.replace_placeholders(unread)
 
     def disconnected(self, client: bytes) -> None:
-        self.unanswered -= self._policy.disconnected(client, [self._waiting])
+        self._forget_removed(self._policy.disconnected(client, [self._all_waiting()]))
 
     def reply_unsent(self, client: bytes) -> None:
         self._policy.reply_unsent(client, self._reply_count)
+
+    def _all_waiting(self) -> RequestQueue[Request]:
+        """Leave the fast path, and return the queue."""
+        request = self._only
+        if request is not None:
+            self._only = None
+            self._waiting.append(request)
+        return self._waiting
+
+    def _forget_removed(self, count: int) -> None:
+        self.unanswered -= count
+        self._spare_placeholders += count
 
 
 def requests_in_turn(
     driver: BlockingDriver[Request], queue: HandlerQueue[Request], for_s: float | None
 ) -> Iterator[Request]:
-    """Replace ``driver.items(for_s)`` for a queue that chooses its requests."""
-    for _ in driver.items(for_s):
-        request = driver.locked(_take_in_turn, driver, queue)
+    """Yield requests for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
+    request: Request | None = None
+
+    def take(_placeholder: Request) -> None:
+        nonlocal request
+        request = queue.take()
+
+    until = driver.deadline_after(for_s)
+    remaining_s = for_s
+    while True:
+        if time.monotonic() >= queue.refresh_at and not driver.is_stopped:
+            driver.locked(_refresh, driver, queue)
+        if driver.next(remaining_s, take) is None:
+            return
         if request is not None:
             yield request
+        if for_s is not None:
+            remaining_s = max(until - time.monotonic(), 0.0)
+            if request is not None and not remaining_s:
+                return
 
 
 def recount_requests(driver: BlockingDriver[Request], queue: HandlerQueue[Request]) -> None:
@@ -127,21 +179,24 @@ def recount_requests(driver: BlockingDriver[Request], queue: HandlerQueue[Reques
 
 
 async def next_in_turn(driver: AsyncDriver[Request], queue: HandlerQueue[Request]) -> Request:
-    """Replace ``driver.next()`` for a queue that chooses its requests."""
+    """Wait for a request, and return the one whose turn it is."""
     while True:
         # In an overload, ``next`` never has to wait, and a handler that does not either would starve the event loop.
-        await asyncio.sleep(0)
+        await driver.give_way()
         await driver.next()
-        request = _take_in_turn(driver, queue)
+        if time.monotonic() >= queue.refresh_at:
+            _refresh(driver, queue)
+        request = queue.take()
         if request is not None:
             return request
 
 
-def _take_in_turn(driver: Driver[Request], queue: HandlerQueue[Request]) -> Request | None:
-    """Choose the next request, given all that has happened while the last handler was running."""
+def _refresh(driver: Driver[Request], queue: HandlerQueue[Request]) -> None:
+    """Tell the queue all that has happened while the last handlers were running."""
+    began_at = time.monotonic()
     driver.receive_all()
     driver.report_departures()
-    request = queue.take()
-    # Ask the driver for its count, because Ctrl-C can lose a placeholder.
-    driver.perform(queue.deliver_placeholders(driver.count_unread()))
-    return request
+    driver.perform(queue.replace_placeholders(driver.count_unread()))
+    now = time.monotonic()
+    # Reading a flood must leave half of the time to the handler.
+    queue.refresh_at = now + max(REFRESH_S, now - began_at)

@@ -24,6 +24,10 @@ logger = logging.getLogger("zmesh.patterns")
 
 # A client that understands ``ErrorReply`` starts a frame of its return address with this prefix.
 ACCEPTS_ERRORS: Final = b"zmesh1:"
+# The routing ids of zmesh's own clients have one of these prefixes. The second is that of a streaming Majordomo client.
+# Such a client keeps its connection open for as long as it wants a reply, and never uses its random id again.
+OWN_CLIENT: Final = ACCEPTS_ERRORS + b"!"
+OWN_STREAMING_CLIENT: Final = ACCEPTS_ERRORS + b"#!"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
 # An exception's text is truncated to this size, which matches the limit for error replies in a mesh.
 MAX_ERROR_BYTES: Final = 4096
@@ -50,6 +54,10 @@ class ErrorReply(NamedTuple):
 def accepts_errors(address: Frames) -> bool:
     """Whether the client with this return address may be sent an ``ErrorReply``."""
     return any(frame.startswith(ACCEPTS_ERRORS) for frame in address)
+
+
+def is_own_client(routing_id: bytes) -> bool:
+    return routing_id.startswith((OWN_CLIENT, OWN_STREAMING_CLIENT))
 
 
 def error_in(body: Frames) -> HandlerFailed | None:

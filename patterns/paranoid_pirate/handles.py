@@ -58,8 +58,8 @@ class _ParanoidPirateQueue(QueueHandle):
         *,
         pulse: Pulse | None = None,
         limits: Limits | None = None,
-        fair_queuing: bool = False,
-        skip_disconnected: bool = False,
+        fair_queuing: bool = True,
+        skip_disconnected: bool | None = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -71,13 +71,13 @@ class _ParanoidPirateQueue(QueueHandle):
             workers: The address at which to listen for workers.
             pulse: The heartbeat interval and timeout.
             limits: When to drop a request, or to consider a busy worker lost.
-            fair_queuing: Whether the clients take turns. By default, requests are served in order of arrival.
-            skip_disconnected: Whether to skip the queued requests of clients that have disconnected.
+            fair_queuing: Whether the clients take turns. Otherwise, requests are served in order of arrival.
+            skip_disconnected: Whether to skip a disconnected client's queued requests. By default, only zmesh's own.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        overload = OverloadOptions(fair_queuing, skip_disconnected, options)
         self._machine = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits, overload)
         configs = {
             name: SocketConfig(
@@ -87,7 +87,7 @@ class _ParanoidPirateQueue(QueueHandle):
                 max_frame_bytes=max_frame_bytes,
                 has_workers=name == WORKERS,
                 routing_id_prefix=ACCEPTS_LEAVE if name == WORKERS else b"",
-                reports_departures=skip_disconnected and name == CLIENTS,
+                reports_departures=overload.needs_departures and name == CLIENTS,
                 queue_option=SNDHWM_OPTION if name == CLIENTS else "",
             )
             for name, endpoint in ((CLIENTS, clients), (WORKERS, workers))

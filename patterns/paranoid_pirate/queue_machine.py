@@ -11,7 +11,7 @@ from zmesh.base.public import exported_from
 from zmesh.patterns.machine.handlers import ErrorReply, accepts_errors
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
-from zmesh.patterns.machine.overload import SKIPPED, OverloadOptions, OverloadPolicy, RequestQueue
+from zmesh.patterns.machine.overload import SKIPPED, TOO_LARGE, OverloadOptions, OverloadPolicy, RequestQueue
 from zmesh.patterns.machine.protocol import (
     Effect,
     Frames,
@@ -203,6 +203,7 @@ class WorkerQueueMachine(QueueMachine):
         self.refused = 0
         self.losses = losses or self.losses
         self._overload = OverloadPolicy(overload, self.losses)
+        self._limit_bytes = self._overload.options.limit_bytes
         self._codec = codec
         self._pulse = setting("pulse", pulse, codec.pulse)
         self._limits = setting("limits", limits, Limits())
@@ -211,7 +212,6 @@ class WorkerQueueMachine(QueueMachine):
         self._workers: dict[bytes, RegisteredWorker] = {}
         self._heartbeat_at: float | None = None
         # ``QueueStatistics`` describes these counters, which cover all services.
-        self._waiting_count = 0
         self._reply_count = 0
         self._workers_lost = 0
         self._requests_dropped = 0
@@ -234,13 +234,11 @@ class WorkerQueueMachine(QueueMachine):
 
     def forget_waiting(self, service: bytes) -> None:
         """Drop the requests that wait for a worker."""
-        waiting = self._service(service).waiting
-        self._waiting_count -= len(waiting)
-        waiting.clear()
+        self._service(service).waiting.remove_if(lambda request: True)
 
     def count_unanswered(self) -> int:
         """Count the requests that are waiting, or that a worker has."""
-        return self._waiting_count + sum(1 for worker in self._workers.values() if worker.request is not None)
+        return self._overload.waiting_count + sum(1 for worker in self._workers.values() if worker.request is not None)
 
     def has_workers(self, service: bytes) -> bool:
         return service in self._services and self._services[service].workers > 0
@@ -261,7 +259,7 @@ class WorkerQueueMachine(QueueMachine):
     def statistics(self) -> QueueStatistics:
         return QueueStatistics(
             len(self._workers),
-            self._waiting_count,
+            self._overload.waiting_count,
             self._reply_count,
             self._workers_lost,
             self._requests_dropped,
@@ -272,21 +270,31 @@ class WorkerQueueMachine(QueueMachine):
 
     def add_request(self, now: float, service_name: bytes, address: Frames, body: Frames) -> list[Effect[None]]:
         service = self._service(service_name)
-        if self._waiting_count >= self._limits.waiting and len(service.waiting) >= self._share_of(service):
-            self._count_dropped(TOO_MANY, service)
+        request = QueuedRequest(address, body, now + self._limits.waiting_s)
+        if service.idle:
+            # Nothing waits while a worker is idle.
+            return [self._assign(now, service.next_worker(), request)]
+        while warning := self._overflow_warning(service):
+            self._count_dropped(warning, service)
             if not service.waiting.make_room(address[0]):
                 return []
-            self._waiting_count -= 1
-        service.waiting.append(QueuedRequest(address, body, now + self._limits.waiting_s))
-        self._waiting_count += 1
-        return self._dispatch(now, service)
+        service.waiting.append(request)
+        return []
 
-    def _share_of(self, service: ServiceQueue) -> int:
-        """Return how many requests a service may queue, however many the other services have.
+    def _overflow_warning(self, service: ServiceQueue) -> str:
+        """Return the warning for the limit that a service has reached, or an empty string.
 
-        Clients can make up any number of names, so a service without workers gets only a part of the limit.
+        A service may use its share of a limit, however much the others have queued. Clients can make up any number of
+        names, so a service without workers gets only a part of ``waiting``, and each service a part of the memory.
         """
-        return self._limits.waiting if service.workers else self._limits.waiting // len(self._services)
+        parts = 1 if service.workers else len(self._services)
+        limit = self._limits.waiting
+        if self._overload.waiting_count >= limit and len(service.waiting) >= limit // parts:
+            return TOO_MANY
+        is_memory_full = self._overload.waiting_bytes >= self._limit_bytes
+        if is_memory_full and service.waiting.size_bytes >= self._limit_bytes / len(self._services):
+            return TOO_LARGE
+        return ""
 
     def _count_dropped(self, warning: str, service: ServiceQueue, count: int = 1) -> None:
         self._requests_dropped += count
@@ -296,15 +304,14 @@ class WorkerQueueMachine(QueueMachine):
     def _service(self, name: bytes) -> ServiceQueue:
         service = self._services.get(name)
         if service is None:
-            service = self._services[name] = ServiceQueue(name, self._overload.new_queue())
+            service = self._services[name] = ServiceQueue(name, RequestQueue(self._overload))
         return service
 
     def _dispatch(self, now: float, service: ServiceQueue) -> list[Effect[None]]:
         """Give waiting requests to idle workers."""
         effects: list[Effect[None]] = []
-        while service.waiting and service.idle:
+        while self._overload.waiting_count and service.idle and service.waiting:
             request = service.waiting.popleft()
-            self._waiting_count -= 1
             if request.expires_at > now:
                 effects.append(self._assign(now, service.next_worker(), request))
             else:
@@ -422,7 +429,6 @@ class WorkerQueueMachine(QueueMachine):
         for service in list(self._services.values()):
             expired = service.drop_expired(now)
             self._count_dropped(EXPIRED, service, expired)
-            self._waiting_count -= expired
             if not service.workers and not service.waiting:
                 del self._services[service.name]
         self._heartbeat_at = now + self._pulse.heartbeat_s
@@ -454,11 +460,10 @@ class WorkerQueueMachine(QueueMachine):
     # -- lost clients --------------------------------------------------------------------------------------------------
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
-        """With ``skip_disconnected``, drop the waiting requests of a client that has disconnected."""
+        """Drop the waiting requests of a client that has given up."""
         skipped = self._overload.disconnected(routing_id, (service.waiting for service in self._services.values()))
-        self._waiting_count -= skipped
         self._requests_dropped += skipped
-        if self._overload.options.skip_disconnected:
+        if self._overload.options.skips(routing_id):
             for worker in self._workers.values():
                 if worker.request is not None and worker.request.address[0] == routing_id:
                     worker.request.is_skipped = True
@@ -480,10 +485,9 @@ class WorkerQueueMachine(QueueMachine):
     def interrupted(self, now: float, damage: Interruption) -> list[Effect[None]]:
         """Rebuild the indexes, and disconnect the busy workers, whose requests or replies may have lost a message."""
         for service in self._services.values():
-            service.waiting = self._overload.new_queue(service.waiting)
             service.idle.clear()
             service.workers = 0
-        self._waiting_count = sum(len(service.waiting) for service in self._services.values())
+        self._overload.repair(service.waiting for service in self._services.values())
         busy = []
         for worker in self._workers.values():
             worker.service.workers += 1
@@ -527,7 +531,6 @@ class WorkerQueueMachine(QueueMachine):
         request.failure = None
         request.expires_at = now + self._limits.waiting_s
         worker.service.waiting.appendleft(request)
-        self._waiting_count += 1
         return self._dispatch(now, worker.service)
 
     def _expel(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:

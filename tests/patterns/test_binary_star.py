@@ -50,6 +50,14 @@ def status_of(machine: BinaryStarMachine, now: float) -> Effect[BinaryStarReques
     return machine.receive(now, OWN_STATUS, [b"\1"])[-1]
 
 
+def request_to(machine: BinaryStarMachine, now: float) -> BinaryStarRequest:
+    """Send a request, and return it as the handler gets it."""
+    machine.receive(now, CLIENTS, REQUEST)
+    request = machine.queue.take()
+    assert request is not None
+    return request
+
+
 def words(effects: list[Effect[BinaryStarRequest]]) -> list[list[bytes]]:
     return [
         list(effect.frames) for effect in effects if isinstance(effect, SendMessage) and effect.socket == OWN_STATUS
@@ -85,9 +93,8 @@ def test_only_the_primary_is_active_when_both_servers_are_well() -> None:
     talk(0.2, primary, backup)
     talk(0.3, primary, backup)
     assert (primary.state, backup.state) == (BinaryStarState.ACTIVE, BinaryStarState.PASSIVE)
-    assert primary.receive(0.4, CLIENTS, REQUEST) == [
-        DeliverItem(BinaryStarRequest(primary.highest_token, REQUEST[:3], [b"x"]))
-    ]
+    assert len(primary.receive(0.4, CLIENTS, REQUEST)) == 1
+    assert primary.queue.take() == BinaryStarRequest(primary.highest_token, REQUEST[:3], [b"x"])
     assert backup.receive(0.4, CLIENTS, REQUEST) == []
 
 
@@ -101,7 +108,7 @@ def test_the_backup_takes_over_when_the_primary_is_silent_and_a_client_asks() ->
     said, delivered = backup.receive(3.4, CLIENTS, REQUEST)
     assert isinstance(delivered, DeliverItem)
     assert words([said]) != []
-    assert delivered.item.token > primary.highest_token
+    assert backup.queue.take().token > primary.highest_token
     talk(3.5, primary, backup)
     assert (primary.state, backup.state) == (BinaryStarState.PASSIVE, BinaryStarState.ACTIVE)
 
@@ -113,7 +120,7 @@ def test_a_server_that_was_suspended_is_no_longer_active() -> None:
     (delivered,) = primary.receive(0.4, CLIENTS, REQUEST)
     assert isinstance(delivered, DeliverItem)
     assert [
-        effect.socket for effect in primary.reply(9.0, delivered.item, [b"y"]) if isinstance(effect, SendMessage)
+        effect.socket for effect in primary.reply(9.0, primary.queue.take(), [b"y"]) if isinstance(effect, SendMessage)
     ] == [OWN_STATUS, OWN_STATUS]  # These are a claim and a status.
     assert primary.state is BinaryStarState.WAITING
     assert primary.receive(9.1, CLIENTS, REQUEST) == []
@@ -124,16 +131,15 @@ def pair_after_a_slow_handler(*, backup_is_asked: bool = False) -> tuple[BinaryS
     primary, backup = server(), server(is_primary=False)
     talk(0.2, primary, backup)
     talk(0.3, primary, backup)
-    (first,) = primary.receive(0.4, CLIENTS, REQUEST)
-    (second,) = primary.receive(0.4, CLIENTS, REQUEST)
+    first, second = (request_to(primary, 0.4) for _ in range(2))
     for now in (2.0, 4.0):
         backup.handle_timeout(now)
     if backup_is_asked:
-        backup.reply(4.5, backup.receive(4.5, CLIENTS, REQUEST)[-1].item, [b"z"])
-    for word in words(primary.reply(5.4, first.item, [b"y"])):
+        backup.reply(4.5, request_to(backup, 4.5), [b"z"])
+    for word in words(primary.reply(5.4, first, [b"y"])):
         backup.receive(5.4, PEER_STATUS, word)
-    assert not primary.may_serve(second.item)
-    primary.hold_or_drop(second.item)
+    assert not primary.may_serve(second)
+    primary.hold_or_drop(second)
     assert primary.receive(5.4, CLIENTS, REQUEST) == []
     return primary, backup
 
@@ -142,7 +148,7 @@ def test_a_slow_handler_loses_nothing_if_the_peer_has_not_taken_over() -> None:
     primary, backup = pair_after_a_slow_handler()
     _, reply, *requests = primary.receive(5.5, PEER_STATUS, status_of(backup, 5.5).frames)
     assert reply == SendMessage(CLIENTS, [*REQUEST[:3], b"y"])
-    assert [primary.may_serve(request.item) for request in requests] == [True, True]
+    assert [primary.may_serve(primary.queue.take()) for _ in requests] == [True, True]
     assert backup.state is BinaryStarState.PASSIVE
 
 
@@ -173,7 +179,7 @@ def test_a_slow_server_without_a_peer_answers() -> None:
     primary = server()
     primary.handle_timeout(2.0)
     for now in (3.0, 12.0):
-        request = primary.receive(now, CLIENTS, REQUEST)[-1].item
+        request = request_to(primary, now)
         primary.reply(now + 5, request, [b"y"])
         primary.handle_timeout(now + 7)
         assert SendMessage(CLIENTS, [*REQUEST[:3], b"y"]) in primary.handle_timeout(now + 8)
@@ -196,7 +202,7 @@ def test_a_server_drops_requests_beyond_its_limit() -> None:
     _, delivered = primary.receive(1.2, CLIENTS, REQUEST)
     assert isinstance(delivered, DeliverItem)
     assert primary.receive(1.2, CLIENTS, REQUEST) == []
-    assert primary.reply(1.25, delivered.item, [b"y"]) == [SendMessage(CLIENTS, [*REQUEST[:3], b"y"])]
+    assert primary.reply(1.25, primary.queue.take(), [b"y"]) == [SendMessage(CLIENTS, [*REQUEST[:3], b"y"])]
     assert len(primary.receive(1.3, CLIENTS, REQUEST)) == 1
 
 
@@ -205,7 +211,7 @@ def test_a_request_that_was_dropped_leaves_its_place_to_the_next() -> None:
     primary.handle_timeout(0.1)
     _, delivered = primary.receive(0.2, CLIENTS, REQUEST)
     assert isinstance(delivered, DeliverItem)
-    primary.reply(9.0, delivered.item, [b"late"])  # it was suspended meanwhile
+    primary.reply(9.0, primary.queue.take(), [b"late"])  # it was suspended meanwhile
     primary.handle_timeout(9.1)
     assert isinstance(primary.receive(9.2, CLIENTS, REQUEST)[-1], DeliverItem)
 
@@ -357,7 +363,7 @@ class ServerProcess(PatternProcess):
 
     def arrived(self, outcome: DeliverItem[Any] | ReportError) -> None:
         assert isinstance(outcome, DeliverItem)
-        request: BinaryStarRequest = outcome.item
+        request: BinaryStarRequest = self.machine.queue.take()
         if self.store.write(self.host, request.token):
             self.host.after(0.01, lambda: self.perform(self.machine.reply(self.host.now, request, request.body)))
 

@@ -139,7 +139,7 @@ def test_a_server_drops_requests_beyond_its_limit() -> None:
     (delivered,) = service.receive(0.0, CLIENTS, [b"C", b"1", b"x"])
     assert service.receive(0.0, CLIENTS, [b"C", b"2", b"x"]) == []
     assert isinstance(delivered, DeliverItem)
-    assert service.reply(0.1, delivered.item, [b"y"]) == [SendMessage(CLIENTS, [b"C", b"1", b"y"])]
+    assert service.reply(0.1, service.queue.take(), [b"y"]) == [SendMessage(CLIENTS, [b"C", b"1", b"y"])]
     assert service.receive(0.2, CLIENTS, [b"C", b"3", b"x"]) != []
     assert service.losses.total == 1
 
@@ -226,8 +226,9 @@ class ServerProcess(PatternProcess):
         super().__init__(host, FreelanceServerMachine(1000), {})
 
     def arrived(self, outcome: Any) -> None:
-        answer = [b"re", *outcome.item.body]
-        self.host.after(0.01, lambda: self.perform(self.machine.reply(self.host.now, outcome.item, answer)))
+        request = self.machine.queue.take()
+        answer = [b"re", *request.body]
+        self.host.after(0.01, lambda: self.perform(self.machine.reply(self.host.now, request, answer)))
 
 
 class ClientProcess(PatternProcess):

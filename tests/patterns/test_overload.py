@@ -1,8 +1,9 @@
-"""Servers and brokers with more requests than they can handle: their limits, and the two overload options."""
+"""Servers and brokers with more requests than they can handle: their limits, their order, and what they skip."""
 
 from __future__ import annotations
 
 import pytest
+import zmq
 
 from tests.patterns.test_binary_star import server as binary_star
 from tests.patterns.test_binary_star import talk
@@ -15,9 +16,11 @@ from zmesh.patterns.paranoid_pirate import CLIENTS, WORKERS, ParanoidPirateCodec
 from zmesh.patterns.proxy import SERVERS, RequestProxyMachine
 
 PATIENT = Pulse(heartbeat_s=0.05, silence_s=600.0)
-FAIR = OverloadOptions(fair_queuing=True)
-SKIP = OverloadOptions(skip_disconnected=True)
+IN_ORDER = OverloadOptions(fair_queuing=False)
+SKIP = OverloadOptions(fair_queuing=False, skip_disconnected=True)
 BOTH = OverloadOptions(fair_queuing=True, skip_disconnected=True)
+OWN = b"zmesh1:!"
+MIB = 2**20
 READY = b"\x01"
 
 
@@ -72,7 +75,7 @@ class Pool:
 
 @pytest.mark.parametrize(
     ("options", "order"),
-    [(None, "a1 a2 a3 b1 c1 c2"), (FAIR, "a1 b1 c1 a2 c2 a3"), (SKIP, "a1 a2 a3 c1 c2"), (BOTH, "a1 c1 a2 c2 a3")],
+    [(IN_ORDER, "a1 a2 a3 b1 c1 c2"), (None, "a1 b1 c1 a2 c2 a3"), (SKIP, "a1 a2 a3 c1 c2"), (BOTH, "a1 c1 a2 c2 a3")],
 )
 def test_the_options_decide_which_requests_run_in_which_order(options, order):
     pool = Pool(options)
@@ -85,7 +88,7 @@ def test_the_options_decide_which_requests_run_in_which_order(options, order):
 
 
 @pytest.mark.parametrize(
-    ("options", "order"), [(None, "a1 a2 a3 a4"), (SKIP, "a1 a2 a3 a4"), (FAIR, "a1 b1 c1 a2")], ids=str
+    ("options", "order"), [(IN_ORDER, "a1 a2 a3 a4"), (SKIP, "a1 a2 a3 a4"), (None, "a1 b1 c1 a2")], ids=str
 )
 def test_a_full_fair_queue_drops_from_the_client_with_the_most_requests(options, order, caplog):
     pool = Pool(options, waiting=4)
@@ -96,7 +99,7 @@ def test_a_full_fair_queue_drops_from_the_client_with_the_most_requests(options,
     assert "Limits(waiting=" in caplog.text
 
 
-@pytest.mark.parametrize("options", [None, FAIR, SKIP])
+@pytest.mark.parametrize("options", [None, IN_ORDER, SKIP])
 def test_old_requests_expire_and_are_reported(options, caplog):
     pool = Pool(options, waiting_s=5.0)
     pool.request("a1 b1 a2")
@@ -108,7 +111,7 @@ def test_old_requests_expire_and_are_reported(options, caplog):
     assert "Limits(waiting_s=" in caplog.text
 
 
-@pytest.mark.parametrize("options", [None, FAIR, SKIP])
+@pytest.mark.parametrize("options", [None, IN_ORDER, SKIP])
 def test_a_returned_request_is_next_until_it_has_no_tries_left(options, caplog):
     pool = Pool(options, tries=2)
     pool.request("a1 b1 a2")
@@ -118,6 +121,71 @@ def test_a_returned_request_is_next_until_it_has_no_tries_left(options, caplog):
         pool.current = []
     assert pool.order() == "b1 a2"
     assert "tries=" in logged(pool.queue, caplog)
+
+
+@pytest.mark.parametrize(
+    ("client", "skip_disconnected", "is_skipped"),
+    [
+        (OWN + b"id", None, True),
+        (b"zmesh1:#!id", None, True),
+        (b"\0bare", None, False),
+        (b"zmesh1:a bare socket that accepts errors", None, False),
+        (b"\0bare", True, True),
+        (OWN + b"id", False, False),
+    ],
+)
+def test_by_default_only_own_clients_are_skipped(client, skip_disconnected, is_skipped):
+    pool = Pool(OverloadOptions(skip_disconnected=skip_disconnected))
+    pool.send(client, b"left")
+    pool.request("b1")
+    pool.disconnect(client)
+    assert pool.order() == ("b1" if is_skipped else "left b1")
+
+
+@pytest.mark.parametrize(("client", "order"), [(OWN + b"id", "1 b1 2"), (b"\0bare", "1 b1 2 1 1")])
+def test_a_request_that_an_own_client_resends_keeps_its_turn_and_runs_once(client, order):
+    pool = Pool(waiting_s=5.0)
+    for now, number in enumerate([b"1", b"2", b"1", b"1"]):
+        pool.queue.receive(now, CLIENTS, [client, number, b"", number])
+    pool.request("b1")
+    assert pool.order() == order
+    assert pool.queue.losses.total == 0
+
+
+def test_a_resent_request_expires_later_and_replaces_nothing_else():
+    pool = Pool(waiting_s=5.0)
+    for now, number in [(0.0, b"1"), (1.0, b"2"), (4.0, b"1")]:
+        pool.queue.receive(now, CLIENTS, [OWN, number, b"", number])
+    pool.queue.handle_timeout(7.0)
+    assert pool.order() == "1"
+
+
+def test_a_retried_request_replaces_its_waiting_copy():
+    pool = Pool()
+    pool.work()
+    for _ in range(2):
+        pool.queue.receive(0.0, CLIENTS, [OWN, b"1", b"", b"x"])
+    assert pool.queue.statistics().waiting == 1
+    assert pool.order() == "x"
+
+
+@pytest.mark.parametrize("size_mib", [1, 16])
+@pytest.mark.parametrize("has_limit", [True, False])
+@pytest.mark.parametrize("name", ["Freelance", "ParanoidPirate", "Majordomo"])
+def test_waiting_requests_take_about_256_mib_and_another_client_still_gets_in(name, has_limit, size_mib, caplog):
+    overload = OverloadOptions(socket_options={} if has_limit else {zmq.RCVHWM: 0})
+    server, socket, envelope = {
+        "Freelance": (FreelanceServerMachine(None, overload), CLIENTS, [b"id"]),
+        "ParanoidPirate": (Pool(overload).queue, CLIENTS, [b""]),
+        "Majordomo": (MajordomoBrokerMachine(overload=overload), WORKERS, [b"", b"MDPC01", b"s"]),
+    }[name]
+    body = bytes(size_mib * MIB)
+    for client in [b"batch"] * (512 // size_mib) + [b"single"]:
+        server.receive(0.0, socket, [client, *envelope, body])
+    assert server.losses.total == (256 // size_mib + 1 if has_limit else 0)
+    assert ("too much memory" in logged(server, caplog)) == has_limit
+    if name == "Freelance":
+        assert [server.queue.take().address[0] for _ in range(2)] == [b"batch", b"single"]
 
 
 def test_the_request_of_a_disconnected_client_is_not_retried(caplog):
@@ -132,7 +200,7 @@ def test_the_request_of_a_disconnected_client_is_not_retried(caplog):
 
 @pytest.mark.parametrize(
     ("options", "requests", "count"),
-    [(None, "a " * 9, 0), (None, "a " * 10, 10), (FAIR, "a " * 12, 12), (None, ("a " * 9 + "b ") * 3, 0)],
+    [(None, "a " * 9, 0), (None, "a " * 10, 10), (IN_ORDER, "a " * 12, 12), (IN_ORDER, ("a " * 9 + "b ") * 3, 0)],
 )
 def test_ten_replies_in_a_row_that_reach_nobody_name_the_option(options, requests, count, caplog):
     pool = Pool(options)
@@ -153,17 +221,17 @@ def test_ten_replies_in_a_row_that_reach_nobody_name_the_option(options, request
     ],
 )
 @pytest.mark.parametrize("is_disconnected", [True, False])
-def test_only_replies_to_disconnected_clients_name_the_option(machine, socket, frames, is_disconnected, caplog):
+def test_only_replies_to_disconnected_clients_count_as_missed(machine, socket, frames, is_disconnected, caplog):
     server = machine()
     for _ in range(10):
         if is_disconnected:
             server.unroutable(0.0, socket, b"C")
         server.unsent(0.0, socket, [b"C", *frames])
-    assert ("skip_disconnected=True" in logged(server, caplog)) == is_disconnected
+    assert ("had disconnected" in logged(server, caplog)) == is_disconnected
 
 
 @pytest.mark.parametrize("clients", [12, 120, 1200])
-@pytest.mark.parametrize("options", [SKIP, BOTH], ids=["skip", "both"])
+@pytest.mark.parametrize("options", [None, SKIP, BOTH], ids=["default", "skip", "both"])
 def test_half_of_the_replies_arrive_however_many_clients_time_out(options, clients):
     """Each client reconnects after 2.5 s, and the worker needs 0.3 s. A step is 10 ms."""
     pool = Pool(options)
@@ -171,7 +239,7 @@ def test_half_of_the_replies_arrive_however_many_clients_time_out(options, clien
     waiting: dict[bytes, int] = {}
 
     def call(step: int) -> None:
-        client = b"%d/%d" % (step, len(waiting))
+        client = OWN + b"%d/%d" % (step, len(waiting))
         while client in waiting:
             client += b"'"
         waiting[client] = step
@@ -213,7 +281,8 @@ def test_missed_replies_without_a_queue_change_no_order_and_do_not_name_the_opti
         pool.work()
     pool.request("b1 c1 d1")
     assert pool.order() == "b1 c1 d1"
-    assert logged(pool.queue, caplog) == ""
+    assert "raise their timeout" in logged(pool.queue, caplog)
+    assert "skip_disconnected" not in caplog.text
 
 
 def active_star() -> BinaryStarMachine:
@@ -229,8 +298,8 @@ def active_star() -> BinaryStarMachine:
 def test_a_server_without_workers_counts_missed_replies_in_the_same_way(machine, clients, count):
     server = machine()
     for client in clients:
-        (delivered,) = server.receive(0.0, CLIENTS, [client.encode(), b"", b"x"])
-        (reply,) = server.reply(0.0, delivered.item, [b"y"])
+        server.receive(0.0, CLIENTS, [client.encode(), b"", b"x"])
+        (reply,) = server.reply(0.0, server.queue.take(), [b"y"])
         if client == "a":
             server.unroutable(0.0, CLIENTS, b"a")
             server.unsent(0.0, CLIENTS, reply.frames)
@@ -247,8 +316,8 @@ def test_a_missed_pong_is_no_missed_reply():
 
 def test_a_binary_star_server_reports_the_requests_that_it_gives_up(caplog):
     server = active_star()
-    (delivered,) = server.receive(0.0, CLIENTS, [b"C", b"", b"x"])
-    server.hold_or_drop(delivered.item)
+    server.receive(0.0, CLIENTS, [b"C", b"", b"x"])
+    server.hold_or_drop(server.queue.take())
     assert "dropped 1 request(s)" in logged(server, caplog)
     assert "silence_s=" in caplog.text
 
@@ -283,7 +352,7 @@ def test_a_service_that_fills_the_broker_stops_no_other(waiting, has_worker, cap
 
 def test_a_broker_with_the_options_tells_titanic_that_a_request_waits():
     answers = []
-    for options in (None, BOTH):
+    for options in (None, SKIP):
         broker = MajordomoBrokerMachine(overload=options)
         broker.receive(0.0, WORKERS, [b"W", b"", b"MDPW01", READY, b"s"])
         for client in (b"B", b"C"):
@@ -303,7 +372,7 @@ def test_a_lost_placeholder_delays_no_request_and_skipping_leaves_none_behind():
     server = FreelanceServerMachine(10, SKIP)
     for _ in range(3):
         assert len(server.receive(0.0, CLIENTS, [b"C", b"id", b"x"])) == 1
-    assert len(server.queue.deliver_placeholders(unread=2)) == 1
+    assert len(server.queue.replace_placeholders(unread=2)) == 1
     server.unroutable(0.0, CLIENTS, b"C")
     assert server.receive(0.0, CLIENTS, [b"D", b"id", b"x"]) == []
     assert server.queue.unanswered == 1

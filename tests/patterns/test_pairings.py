@@ -152,5 +152,6 @@ async def test_a_freelance_client_skips_a_server_of_another_pattern():
 
 @pytest.mark.parametrize("address", [[b"C", b"1234"], [b"zmesh1:C", b"zmesh1:12345678"]])
 def test_an_empty_first_frame_from_a_freelance_client_reaches_the_handler(address):
-    (delivered,) = FreelanceServerMachine(1).receive(0.0, CLIENTS, [*address, b"", b"x"])
-    assert delivered.item.body == [b"", b"x"]
+    server = FreelanceServerMachine(1)
+    server.receive(0.0, CLIENTS, [*address, b"", b"x"])
+    assert server.queue.take().body == [b"", b"x"]

@@ -6,13 +6,19 @@ closes. An inproc connection has neither, so its end shows only when a send fail
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from typing import Final
 
 import zmq
 
 from zmesh.base.process.hidden_conflicts import is_chosen
+from zmesh.patterns.machine.handlers import is_own_client
 
 Receiver = Callable[[int], list[bytes]]
+
+# While messages arrive, the monitor's events are read at this interval. ZeroMQ takes ten times as long to reconnect.
+EVENTS_INTERVAL_S: Final = 0.01
 
 
 class _OpenConnection:
@@ -31,7 +37,11 @@ class DepartureTracker:
     reported. Once the socket has been drained, every further message is from the new connection, which identifies the
     others as departed.
 
-    ``new_receiver(senders)`` returns a function that receives a message, and records its descriptor in ``senders``.
+    Most messages need no attribution, because their sender cannot have changed its connection unnoticed. A routing id
+    that ZeroMQ has generated belongs to one connection, and that of zmesh's own client to one socket, which takes
+    longer than ``EVENTS_INTERVAL_S`` to reconnect.
+
+    ``new_receiver(senders)`` returns a function that receives a message, and adds a missing sender to ``senders``.
     ``read_events`` calls ``accepted`` and ``closed``. ``recent_senders`` also gets each sender's descriptor.
     """
 
@@ -41,8 +51,10 @@ class DepartureTracker:
         read_events: Callable[[], None],
         recent_senders: dict[bytes, int] | None,
     ) -> None:
-        self._last_sender: dict[bytes, int] = {}
-        self._receive = new_receiver(self._last_sender)
+        # These senders need no attribution. The values are their descriptors.
+        self._known_senders: dict[bytes, int] = {}
+        self._receive = new_receiver(self._known_senders)
+        self._events_due_at = 0.0
         self._read_events = read_events
         self._recent_senders = recent_senders
         self._drains = 0
@@ -52,21 +64,38 @@ class DepartureTracker:
         self._departed: dict[bytes, None] = {}
 
     def receive(self, flags: int) -> list[bytes]:
-        self._last_sender.clear()
+        now = time.monotonic()
+        if now >= self._events_due_at:
+            self._read_events()
+            self._events_due_at = now + EVENTS_INTERVAL_S
+        known = len(self._known_senders)
         try:
             frames = self._receive(flags)
+            if len(self._known_senders) > known:
+                self._meet_sender()
         except zmq.Again:
             self._drains += 1
             raise
-        routing_id, descriptor = self._last_sender.popitem()
+        except BaseException:
+            # The sender of an oversized or interrupted message may be listed, but has not been attributed.
+            self._known_senders.clear()
+            raise
+        return frames
+
+    def _meet_sender(self) -> None:
+        """Attribute the message whose sender has just been added to ``_known_senders``."""
+        routing_id, descriptor = self._known_senders.popitem()
         if self._recent_senders is not None:
             self._recent_senders[routing_id] = descriptor
-        # The events must be current, or a later one could close the connection that preceded this message's. That
-        # cannot happen to a known routing id that ZeroMQ has generated, because it belongs to one connection.
-        if is_chosen(routing_id) or routing_id not in self._connection_of:
+        keeps_connection = not is_chosen(routing_id) or is_own_client(routing_id)
+        # The events must be current, or a later one could close the connection that preceded this message's.
+        if not keeps_connection or routing_id not in self._connection_of:
             self._read_events()
         self._attribute(descriptor, routing_id)
-        return frames
+        connection = self._connection_of.get(routing_id)
+        is_settled = descriptor < 0 or (connection is not None and len(connection.senders) == 1)
+        if keeps_connection and is_settled:
+            self._known_senders[routing_id] = descriptor
 
     def accepted(self, descriptor: int) -> None:
         self._connections[descriptor] = _OpenConnection(self._drains)
@@ -76,6 +105,10 @@ class DepartureTracker:
         self._connections[descriptor] = None
         if connection is not None:
             self._mark_departed(connection, connection.senders.copy())
+
+    def forget_known_senders(self) -> None:
+        """Attribute each sender's next message again. Call this whenever ``recent_senders`` is emptied."""
+        self._known_senders.clear()
 
     def take_departed(self) -> list[bytes]:
         """Return the routing ids of the peers that have departed since the last call."""
@@ -108,4 +141,5 @@ class DepartureTracker:
         connection.senders -= routing_ids
         for routing_id in routing_ids:
             del self._connection_of[routing_id]
+            self._known_senders.pop(routing_id, None)
             self._departed[routing_id] = None

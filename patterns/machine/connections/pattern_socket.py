@@ -197,7 +197,7 @@ class PatternSocket:
             self._peer_meters = PeerMeters()
         # For the meters, receiving records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
-        if self.config.reports_departures:
+        if self.config.reports_departures and self._monitor is not None:
             self._departures = DepartureTracker(self._new_receiver, self.read_events, recent_senders)
             self.receive = self._departures.receive
         elif self._subscriber_queues is not None:
@@ -269,6 +269,7 @@ class PatternSocket:
             self._loss_counter.close()
         self._loss_counter = None
         self._stall_detector = None
+        self._departures = None
         if self._monitor is not None:
             self._monitor.close()
             self._monitor = None
@@ -350,6 +351,8 @@ class PatternSocket:
         """Do the periodic upkeep of the connections, and return the progress of large messages since the last call."""
         self._maintain_connections()
         self.report_departures()
+        if self._departures is not None:
+            self._departures.forget_known_senders()
         if self._peer_meters is not None:
             progress = list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
             if self.config.reports_departures and self._stall_detector is not None:

@@ -1,4 +1,4 @@
-"""The limits and the overload options of every server and broker, on real sockets."""
+"""The limits, the fairness and the skipping of every server and broker, on real sockets."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from tests.patterns.test_overload import PATIENT, SKIP
 from tests.support.real_meshes import until
 from zmesh import patterns
 from zmesh.base.process.tasks import cancel_and_wait
-from zmesh.errors import ConfigurationError
+from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns import Limits
 from zmesh.patterns.freelance import FreelanceServerMachine
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
+from zmesh.patterns.machine.handler_queue import REFRESH_S
 from zmesh.patterns.machine.sockets import SocketConfig
 from zmesh.patterns.paranoid_pirate import CLIENTS
 
@@ -33,9 +34,16 @@ def star(kind, **options):
     yield kind(ANY_PORT, *reversed(ends), is_primary=False, pulse=PATIENT)
 
 
-async def open_server(name: str, enter):
-    """Open a server that has both options, and queues seven requests."""
-    options = {"fair_queuing": True, "skip_disconnected": True}
+def own_client(name: str, endpoint: str):
+    if name == "Freelance":
+        return patterns.AsyncFreelanceClient([endpoint], timeout_s=600.0)
+    if name == "Majordomo":
+        return patterns.AsyncMajordomoClient(endpoint, version=1, timeout_s=600.0)
+    return patterns.AsyncLazyPirateClient(endpoint, timeout_s=600.0)
+
+
+async def open_server(name: str, enter, options):
+    """Open a server that queues seven requests."""
     limits = Limits(waiting=7, waiting_s=600.0)
     if name == "Freelance":
         return await enter(patterns.AsyncFreelanceServer(ANY_PORT, waiting=7, **options))
@@ -51,8 +59,9 @@ async def open_server(name: str, enter):
 
 
 @pytest.mark.parametrize("name", ["Freelance", "BinaryStar", "ParanoidPirate", "Majordomo", "RequestProxy"])
+@pytest.mark.parametrize("is_own_client", [True, False], ids=["own", "bare"])
 @on_event_loop
-async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_others_in_turn(name, caplog):
+async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_others_in_turn(name, is_own_client, caplog):
     envelope = [b"", b"MDPC01", b"s"] if name == "Majordomo" else [b""]
     handled = []
 
@@ -62,7 +71,7 @@ async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_othe
 
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        server = await open_server(name, enter)
+        server = await open_server(name, enter, {} if is_own_client else {"skip_disconnected": True})
         endpoint = server.endpoint("clients") if name in ("ParanoidPirate", "RequestProxy") else server.endpoint()
 
         def dropped() -> int:
@@ -76,8 +85,15 @@ async def test_an_asyncio_server_skips_a_client_that_has_left_and_takes_the_othe
         batch, single = (stack.enter_context(raw_socket(zmq.DEALER, connect=endpoint)) for _ in range(2))
         await send(batch, b"batch", 8, then_dropped=1)
         await send(single, b"single", 1, then_dropped=2)
-        with raw_socket(zmq.DEALER, connect=endpoint) as leaving:
-            await send(leaving, b"leaving", 1, then_dropped=3)
+        if is_own_client:
+            async with own_client(name, endpoint) as client:
+                arguments = ("s", b"leaving") if name == "Majordomo" else (b"leaving",)
+                asking = asyncio.create_task(client.request(*arguments))
+                await until(lambda: dropped() == 3, "the request has arrived")
+                await cancel_and_wait([asking])
+        else:
+            with raw_socket(zmq.DEALER, connect=endpoint) as leaving:
+                await send(leaving, b"leaving", 1, then_dropped=3)
         await until(lambda: dropped() == 4, "the request is skipped")
 
         worker = server
@@ -112,7 +128,7 @@ def test_a_blocking_server_chooses_among_the_requests_that_came_during_its_handl
             server.stop()
         return frames
 
-    options = {"fair_queuing": True, "skip_disconnected": True}
+    options = {"skip_disconnected": True}
     with ThreadPoolExecutor(1) as threads, ExitStack() as stack:
         if name == "Freelance":
             server = stack.enter_context(patterns.FreelanceServer(ANY_PORT, **options))
@@ -128,6 +144,51 @@ def test_a_blocking_server_chooses_among_the_requests_that_came_during_its_handl
         while not server.dropped() and handled[b"batch"] < 900:
             server.serve(handle, for_s=0.1)
         assert handled[b"single"] == 1
+        assert server.dropped() > 0
+
+
+@pytest.mark.parametrize("count", [1, 3000])
+@pytest.mark.parametrize("routing_id", [None, b"chosen", b"zmesh1:accepts errors"])
+def test_a_bare_socket_that_sends_and_closes_gets_all_its_work_done(count, routing_id):
+    handled = []
+
+    def handle(frames):
+        handled.append(int(frames[-1]))
+        if len(handled) == count:
+            server.stop()
+        return frames
+
+    with patterns.FreelanceServer(ANY_PORT) as server:
+        # The end of the context waits until all has been sent.
+        with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+            if routing_id is not None:
+                client.set(zmq.ROUTING_ID, routing_id)
+            client.connect(server.endpoint())
+            for number in range(count):
+                client.send_multipart([b"", b"%d" % number])
+        server.serve(handle, for_s=PATIENCE_MS / 1000)
+    assert handled == list(range(count))
+
+
+def test_a_blocking_server_skips_a_client_that_has_given_up_during_its_handler():
+    handled = []
+
+    def handle(frames):
+        handled.append(frames[0])
+        if frames[0] == b"slow":
+            with patterns.LazyPirateClient(server.endpoint(), timeout_s=0.5, tries=2) as impatient:
+                with pytest.raises(RequestTimeout):
+                    impatient.request(b"given up")
+                time.sleep(0.5)  # The handler cannot observe when the server's side of the connection closes.
+            bare.send_multipart([b"", b"last"])
+        else:
+            server.stop()
+        return frames
+
+    with patterns.FreelanceServer(ANY_PORT) as server, raw_socket(zmq.DEALER, connect=server.endpoint()) as bare:
+        bare.send_multipart([b"", b"slow"])
+        server.serve(handle, raise_errors=True, for_s=PATIENCE_MS / 1000)
+        assert handled == [b"slow", b"last"]
         assert server.dropped() > 0
 
 
@@ -147,6 +208,7 @@ async def test_a_handler_that_never_awaits_delays_neither_other_clients_nor_the_
 
     def handle(frames):
         handled.append(frames[0])
+        time.sleep(REFRESH_S)
         if len(handled) == 2:
             single.send_multipart([b"", b"single"])
             asyncio.get_running_loop().call_soon(loop_has_run.set)
@@ -155,7 +217,7 @@ async def test_a_handler_that_never_awaits_delays_neither_other_clients_nor_the_
         return frames
 
     with zmq.Context() as context, ExitStack() as stack:
-        async with patterns.AsyncFreelanceServer("inproc://server", fair_queuing=True, context=context) as server:
+        async with patterns.AsyncFreelanceServer("inproc://server", context=context) as server:
             batch, single = (
                 stack.enter_context(raw_socket(zmq.DEALER, connect="inproc://server", context=context))
                 for _ in range(2)
@@ -199,7 +261,7 @@ async def test_a_departure_is_not_reported_before_the_requests_in_the_backlog():
 
 @on_event_loop
 async def test_a_server_that_is_opened_again_has_forgotten_its_queue():
-    server = patterns.AsyncFreelanceServer(ANY_PORT, waiting=2, fair_queuing=True)
+    server = patterns.AsyncFreelanceServer(ANY_PORT, waiting=2)
     async with server:
         with raw_socket(zmq.DEALER, connect=server.endpoint()) as client:
             for _ in range(3):
