@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import sysconfig
+import tempfile
 import time
 import types
 
@@ -39,6 +40,7 @@ def take_names_away():
         for name in [name for name in vars(module) if name.startswith(tuple(beginnings.split()))]:
             delattr(module, name)
     socket.__all__ = [name for name in socket.__all__ if hasattr(socket, name)]  # gevent copies these
+    tempfile._O_TMPFILE_WORKS = False  # ctypes.util has imported it while the flag still existed
     os.process_cpu_count = os.cpu_count
     selectors.DefaultSelector = selectors.PollSelector
     sysconfig.get_config_vars()  # it finds its data by the platform's name
