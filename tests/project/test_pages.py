@@ -150,6 +150,7 @@ def script_options() -> set[str]:
     """Those of the scripts and of ``python -m zmesh.testing``, as their sources name them."""
     sources = [*(ROOT / "perf").rglob("*.py"), ROOT / "zmesh/testing/__main__.py", ROOT / "docs/reference.py"]
     sources += [ROOT / "tests/security/policy/reference.py", ROOT / "tests/crashes/__main__.py"]
+    sources += [ROOT / "tests/patterns/checkers/__main__.py"]
     return {
         each for source in sources for each in re.findall(r'"(--[a-z][a-z-]+)"', source.read_text(encoding="utf-8"))
     }
