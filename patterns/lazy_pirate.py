@@ -260,6 +260,8 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         """Restart the timeout, because a large request or reply is still in transit."""
         if self._deadline is not None and any(connection.socket == progress.socket for connection in self._asked()):
             self._restart_timeout(now)
+            if progress.received_bytes:
+                self._extensions_left = 0
 
     def update_health(self, socket: str, health: ConnectionHealth) -> None:
         for connection in self._connections:

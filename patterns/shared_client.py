@@ -393,6 +393,8 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self._first_timeout_at = -math.inf
         # This is the last time that a message arrived, a large message made progress, or the client reconnected.
         self._heard_at = 0.0
+        # A large message that is still incomplete last made progress at this time.
+        self._downloading_at = math.inf
         self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
     # -- requests and replies ------------------------------------------------------------------------------------------
@@ -402,6 +404,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         number = self._number.to_bytes(4, "big")
         request = self._requests[number] = MultiplexedRequest(call_id, (number, b"", *frames), self._max_attempts)
         if self._connection.was_lost and len(self._requests) == 1:
+            self._downloading_at = math.inf
             return [self._connection.reopen(now, ()), *self._begin_attempt(now, number, request)]
         return self._begin_attempt(now, number, request)
 
@@ -433,6 +436,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         self._heard_at = now
+        self._downloading_at = math.inf
         # A reply has the request's number, an empty delimiter, and the body.
         is_reply = len(frames) > 2 and not frames[1]
         request = self._requests.pop(frames[0], None) if is_reply else None
@@ -485,6 +489,9 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def _is_on_its_way(self, number: bytes, request: MultiplexedRequest) -> bool:
         """Whether the server has the request, or the request waits for room in the queue of a working connection."""
         connection = self._connection
+        has_download_stalled = request.retry_at >= self._downloading_at + self._timing.timeout_s
+        if has_download_stalled:
+            return False
         if number in connection.deferred_ids:
             return connection.is_host_responding
         # With several requests, the unacknowledged data may belong to one that was sent just now.
@@ -498,6 +505,8 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone the timeouts of the requests that wait for a large message, which is still in transit."""
+        if progress.received_bytes:
+            self._downloading_at = now
         for number in delayed_requests(self._requests, progress, self._answered_sent_at):
             self._heard_at = now
             self._requests[number].restart_timeout(now, self._timing)
@@ -537,6 +546,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def _reconnect(self, now: float) -> list[Effect[list[bytes]]]:
         """Reconnect, and resend the requests that are not due yet. ``handle_timeout`` deals with the others."""
         self._heard_at = now
+        self._downloading_at = math.inf
         effects: list[Effect[list[bytes]]] = [self._connection.reopen(now, self._requests.values())]
         for number, request in self._requests.items():
             if request.retry_at > now:

@@ -463,6 +463,8 @@ class TransferClientMachine(PatternMachine[Chunk]):
     def progress(self, now: float, progress: Progress) -> None:
         if self._deadline is not None:
             self._restart_timeout(now)
+            if progress.received_bytes:
+                self._extensions_left = 0
 
     def update_health(self, socket: str, health: ConnectionHealth) -> None:
         self._connection.update(health)

@@ -6,6 +6,7 @@ intact and the server's host has acknowledged the request, a second copy would o
 An *attempt* therefore begins with a short timeout. If the server has the request when that timeout expires, the client
 *extends* the attempt by the same time, until ``MAX_ATTEMPT_S`` have passed. A failure is thus noticed within one short
 timeout, and a request that is answered in time never looks at its connection. A user's ``timeout_s`` is never extended.
+Neither is the wait for a large reply that has stopped halfway, because only a failed link explains that.
 """
 
 from __future__ import annotations

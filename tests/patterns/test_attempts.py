@@ -14,7 +14,14 @@ from zmesh.patterns.freelance import PONG, FreelanceClientMachine, FreelanceServ
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine
 from zmesh.patterns.machine.handler_queue import CLIENTS
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply
-from zmesh.patterns.machine.protocol import ConnectionHealth, DeliverItem, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
+    DeliverItem,
+    Progress,
+    ReopenSocket,
+    ReportError,
+    SendMessage,
+)
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, WorkerMachine
 from zmesh.patterns.shared_client import SharedClientMachine
@@ -346,6 +353,16 @@ def test_a_request_that_the_host_has_not_acknowledged_is_resent_after_the_short_
     (sent,) = client.request(0.0, 1, [b"x"])
     client.update_health(SERVER, INTACT._replace(**{fault: True}))
     assert client.handle_timeout(2.5) == [ReopenSocket(SERVER), sent]
+
+
+@pytest.mark.parametrize("machine", [LazyPirateMachine, SharedClientMachine])
+def test_a_reply_that_stops_halfway_is_requested_again_after_the_short_timeout(machine):
+    client = machine()
+    (sent,) = client.request(0.0, 1, [b"x"])
+    client.update_health(SERVER, INTACT)
+    client.progress(1.0, Progress(SERVER, received_bytes=5000, sent_bytes=0))
+    assert client.handle_timeout(3.5) == [ReopenSocket(SERVER), sent]
+    assert client.handle_timeout(6.0) == []
 
 
 @pytest.mark.parametrize("machine", [LazyPirateMachine, SharedClientMachine])

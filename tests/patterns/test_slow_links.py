@@ -85,3 +85,46 @@ def test_a_link_that_fails_in_the_middle_of_a_message_causes_a_timeout(
         client = start(stack, far, subprocess.PIPE, tmp_path, "-c", CUT_IN_TRANSIT, cut)
         waited_s = float(client.communicate(timeout=60)[0])
     assert 0 < waited_s < 2.5 + 2.5  # ``timeout_s``, and time for a busy machine
+
+
+ECHO = """
+from zmesh.patterns import FreelanceServer
+with FreelanceServer("tcp://10.96.0.1:5550") as server:
+    print("ready", flush=True)
+    server.serve(lambda frames: frames)
+"""
+CUT_BEFORE_THE_REQUEST = """
+import subprocess, sys, time
+from concurrent.futures import ThreadPoolExecutor
+from zmesh import RequestTimeout
+from zmesh.patterns import FreelanceClient, LazyPirateClient, SharedClient
+
+def time_to_fail(client):
+    began_at = time.monotonic()
+    try:
+        client.request(b"unacknowledged")
+    except RequestTimeout:
+        return time.monotonic() - began_at
+    finally:
+        client.close()
+
+clients = [kind("tcp://10.96.0.1:5550", tries=1) for kind in (FreelanceClient, LazyPirateClient, SharedClient)]
+for client in clients:
+    client.request(b"answered")
+subprocess.run(["sh", "-c", sys.argv[1]], check=True)
+with ThreadPoolExecutor(len(clients)) as threads:
+    print(max(threads.map(time_to_fail, clients)))
+"""
+
+
+def test_a_host_that_acknowledges_nothing_is_not_mistaken_for_a_slow_server(
+    namespaces: MachineFactory, tmp_path: Path
+) -> None:
+    near, far = namespaces(2)
+    lay_slow_link(near, far, "slow", "10.96.0")
+    cut = " ".join(near.inside([TC, "qdisc", "replace", "dev", "slow", "root", "pfifo", "limit", "0"]))
+    with ExitStack() as stack:
+        assert start(stack, near, subprocess.PIPE, tmp_path, "-c", ECHO).stdout.readline() == "ready\n"
+        client = start(stack, far, subprocess.PIPE, tmp_path, "-c", CUT_BEFORE_THE_REQUEST, cut)
+        waited_s = float(client.communicate(timeout=60)[0])
+    assert waited_s < 2.5 + 2.5  # The short timeout, and time for a busy machine.
