@@ -11,6 +11,7 @@ connects its state machine to the sockets.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
@@ -262,11 +263,11 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
         finally:
             parts.close()  # Ctrl-C could interrupt ``contextlib.closing``.
 
-    def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
+    def _request(self, name: bytes, frames: Frames, patience_s: float = math.inf) -> list[list[bytes]]:
         # Holding this reentrant lock for the whole reply makes other threads wait. ``_stream`` holds it only to send.
-        return call_locked(self._driver.request_lock, list, self._stream(name, frames))
+        return call_locked(self._driver.request_lock, list, self._stream(name, frames, patience_s))
 
-    def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes]]:
+    def _stream(self, name: bytes, frames: Frames, patience_s: float = math.inf) -> Generator[list[bytes]]:
         has_begun = False
 
         def begin() -> None:
@@ -276,7 +277,7 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
                 raise UsageError(ONE_AT_A_TIME)
             has_begun = True
             self._requesting_pid = process_id
-            self._driver.act(self._begin_request, name, frames)
+            self._driver.act(self._begin_request, name, frames, patience_s)
 
         try:
             call_locked(self._driver.request_lock, begin)
@@ -290,10 +291,10 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
                 finally:
                     self._requesting_pid = 0
 
-    def _begin_request(self, now: float, name: bytes, frames: Frames) -> list[Effect[list[bytes]]]:
+    def _begin_request(self, now: float, name: bytes, frames: Frames, patience_s: float) -> list[Effect[list[bytes]]]:
         self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
         # Ctrl-C may have interrupted the cleanup of the previous request.
-        return [*self._machine.cancel(now, NO_CALL_ID), *self._machine.ask(now, name, frames)]
+        return [*self._machine.cancel(now, NO_CALL_ID), *self._machine.ask(now, name, frames, patience_s)]
 
 
 @exported_from("zmesh.patterns")
@@ -318,10 +319,12 @@ class AsyncMajordomoClient(_MajordomoClient[Value], AsyncHandle[list[bytes]]):
         codec = self._codec_for(name)
         return self._stream(name, codec.encode(frames), codec)
 
-    async def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
-        return [part async for part in self._stream(name, frames, self._raw_codec)]
+    async def _request(self, name: bytes, frames: Frames, patience_s: float = math.inf) -> list[list[bytes]]:
+        return [part async for part in self._stream(name, frames, self._raw_codec, patience_s)]
 
-    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec[Any]) -> AsyncGenerator[Any]:
+    async def _stream(
+        self, name: bytes, frames: Frames, codec: FrameCodec[Any], patience_s: float = math.inf
+    ) -> AsyncGenerator[Any]:
         # If this task has just broken out of a stream, the event loop needs a moment to close that stream's generator.
         await yield_while_busy(lambda: self._requesting_task is asyncio.current_task())
         if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.
@@ -329,7 +332,7 @@ class AsyncMajordomoClient(_MajordomoClient[Value], AsyncHandle[list[bytes]]):
         async with self._driver.caller_lock:
             self._requesting_task = asyncio.current_task()
             self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
-            self._driver.act(self._machine.ask, name, frames)
+            self._driver.act(self._machine.ask, name, frames, patience_s)
             try:
                 while part := await self._driver.next():
                     yield codec.decode(part)
@@ -620,19 +623,24 @@ class MajordomoClientMachine(LazyPirateMachine):
         self._request_header = REQUEST_HEADERS[version]
         self._answer_headers = ANSWER_HEADERS[version]
         self.service = b""
+        self._extend_until = math.inf
         self._has_heard_broker = False
         # These two describe the reply to the current attempt.
         self._parts_received = 0
         self._has_lost_part = False
 
-    def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
+    def ask(self, now: float, service: bytes, body: Frames, patience_s: float = math.inf) -> list[Effect[list[bytes]]]:
+        """Send a request. After ``patience_s``, its attempts are no longer extended."""
         self.check_idle()
+        self._extend_until = now + patience_s
         self.service = service
         self._parts_received = 0
         self._has_lost_part = False
         return self.request(now, NO_CALL_ID, body)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
+        if now >= self._extend_until:
+            self._extensions_left = 0
         effects = super().handle_timeout(now)
         if effects:
             # A retry gets the whole reply again.

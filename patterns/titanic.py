@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import math
 import os
 import random
 import re
@@ -133,7 +134,7 @@ class TitanicClient(MajordomoClient[Value]):
     def wait(self, request_id: str, timeout_s: float) -> Value:
         """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
-        while (answer := self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
+        while (answer := self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)], until)) is None:
             if time.monotonic() >= until:
                 raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             time.sleep(POLL_S)
@@ -143,8 +144,8 @@ class TitanicClient(MajordomoClient[Value]):
         """Delete a request and its reply. A request that is still queued will not be sent to its service."""
         self._ask(JobKind.DELETE, [_encode_id(request_id)])
 
-    def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
-        return _read_answer(kind, self._request(kind.value.encode(), body))
+    def _ask(self, kind: JobKind, body: Frames, until: float = math.inf) -> list[bytes] | None:
+        return _read_answer(kind, self._request(kind.value.encode(), body, patience_s=until - time.monotonic()))
 
 
 @exported_from("zmesh.patterns")
@@ -167,7 +168,7 @@ class AsyncTitanicClient(AsyncMajordomoClient[Value]):
     async def wait(self, request_id: str, timeout_s: float) -> Value:
         """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
-        while (answer := await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
+        while (answer := await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)], until)) is None:
             if time.monotonic() >= until:
                 raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             await asyncio.sleep(POLL_S)
@@ -177,8 +178,8 @@ class AsyncTitanicClient(AsyncMajordomoClient[Value]):
         """Delete a request and its reply. A request that is still queued will not be sent to its service."""
         await self._ask(JobKind.DELETE, [_encode_id(request_id)])
 
-    async def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
-        return _read_answer(kind, await self._request(kind.value.encode(), body))
+    async def _ask(self, kind: JobKind, body: Frames, until: float = math.inf) -> list[bytes] | None:
+        return _read_answer(kind, await self._request(kind.value.encode(), body, patience_s=until - time.monotonic()))
 
 
 def _encode_id(request_id: str) -> bytes:
@@ -443,11 +444,11 @@ class _WorkTimingClient(MajordomoClientMachine):
         self.queued_until = 0.0
         self._is_checking = False  # True while the question to the broker is unanswered.
 
-    def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
+    def ask(self, now: float, service: bytes, body: Frames, patience_s: float = math.inf) -> list[Effect[list[bytes]]]:
         self.sent_at = now
         self.queued_until = now
         self._is_checking = False
-        return super().ask(now, service, body)
+        return super().ask(now, service, body, patience_s)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         is_overdue = self._deadline is not None and now >= self._deadline

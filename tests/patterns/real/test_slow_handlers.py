@@ -12,6 +12,7 @@ from tests.patterns.peers import free_endpoint
 from tests.support.real_meshes import in_loop
 from zmesh import patterns
 from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.errors import RequestTimeout
 from zmesh.patterns import FreelanceClient, FreelanceServer, Pulse
 
 ANY_PORT = "tcp://127.0.0.1:*"
@@ -119,3 +120,16 @@ async def test_a_server_that_restarts_during_a_request_gets_it_again_long_before
     kinds = [patterns.LazyPirateClient, patterns.AsyncLazyPirateClient, patterns.SharedClient, FreelanceClient]
     async with AsyncExitStack() as stack, asyncio.timeout(20.0):
         assert await asyncio.gather(*(survive_restart(stack, kind) for kind in kinds)) == [[b"x"]] * len(kinds)
+
+
+@in_loop
+async def test_a_short_wait_for_an_absent_titanic_server_does_not_last_30_s():
+    async with (
+        patterns.AsyncMajordomoBroker(ANY_PORT) as broker,
+        patterns.AsyncTitanicClient(broker.endpoint(), tries=1) as client,
+        asyncio.timeout(20.0),
+    ):
+        with patterns.TitanicClient(broker.endpoint(), tries=1) as blocking_client:
+            waits = [client.wait("0" * 32, 0.1), asyncio.to_thread(blocking_client.wait, "0" * 32, 0.1)]
+            errors = await asyncio.gather(*waits, return_exceptions=True)
+    assert [type(error) for error in errors] == [RequestTimeout] * 2
