@@ -84,7 +84,8 @@ class Server(PatternProcess):
         self._requests = deque()
 
     def arrived(self, outcome):
-        self._requests.append(outcome.item)
+        has_queue = isinstance(self.machine, FreelanceServerMachine | BinaryStarMachine)
+        self._requests.append(self.machine.queue.take() if has_queue else outcome.item)
         if len(self._requests) == 1:
             self._begin()
 
