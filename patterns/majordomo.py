@@ -498,9 +498,11 @@ class _VersionQueueMachine(WorkerQueueMachine):
         return []
 
     def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        super().dropped_oversized(socket, sender)
         self._fail_reply_of(sender, TOO_LARGE_FOR_BROKER)
 
     def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
+        super().dropped_from_backlog(socket, frames)
         message = self._codec.decode(frames[1:])
         if message is not None and message.command is WorkerCommand.PARTIAL:
             self._fail_reply_of(frames[0], BROKER_NOT_CALLED)
@@ -509,6 +511,8 @@ class _VersionQueueMachine(WorkerQueueMachine):
         worker = self._workers.get(routing_id)
         if worker is not None and worker.request is not None:
             worker.request.failure = failure
+        elif routing_id in self._overdue_workers:
+            self._overdue_workers[routing_id].request.failure = failure
 
     def _answer(self, routing_id: bytes, command: WorkerCommand, service: bytes, body: Frames) -> Effect[None]:
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
@@ -571,10 +575,12 @@ class MajordomoBrokerMachine(QueueMachine):
             queue.progress(now, progress)
 
     def dropped_oversized(self, socket: str, sender: bytes) -> None:
-        self._versions[2].dropped_oversized(socket, sender)
+        for queue in self._versions.values():
+            queue.dropped_oversized(socket, sender)
 
     def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
-        self._versions[2].dropped_from_backlog(socket, frames)
+        for queue in self._versions.values():
+            queue.dropped_from_backlog(socket, frames)
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         for queue in self._versions.values():

@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
 from typing import Any, Final, Generic, Literal, NamedTuple, overload
 
 import zmq
@@ -42,10 +41,10 @@ from zmesh.patterns.paranoid_pirate import (
     WorkerQueueMachine,
 )
 from zmesh.patterns.paranoid_pirate.messages import ACCEPTS_LEAVE
+from zmesh.patterns.paranoid_pirate.queue_machine import WORK_S
 
 AT_ONCE: Final = 1000
-# After reading tasks for this long, a pipeline serves its workers before it reads more. It yields no result until it
-# has read all that it may, because the user's loop may change the source, such as a list or a database cursor.
+# Between two reads of its source, a pipeline serves its workers and looks for results, but at most this often.
 READ_SLICE_S: Final = 0.001
 
 STOPPED: Final = "%(owner)s dropped %(count)d unfinished task(s), because stop() was called: submit them again"
@@ -69,7 +68,7 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         endpoint: str,
         *,
         at_once: int = AT_ONCE,
-        work_s: float = 30.0,
+        work_s: float = WORK_S,
         tries: int = 3,
         pulse: Pulse | None = None,
         codec: CodecChoice[Value] = None,
@@ -82,7 +81,7 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         Args:
             endpoint: The address at which to listen for workers.
             at_once: The maximum number of unfinished tasks. Further tasks are read as others finish.
-            work_s: The time limit of a task, after which its worker counts as lost and the task is reassigned.
+            work_s: The time limit of a task, after which it is reassigned. The first result counts, even if late.
             tries: The maximum number of workers that one task is assigned to.
             pulse: The heartbeat interval and timeout.
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
@@ -117,14 +116,16 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
         if self._is_busy():
             raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
-    def _submit_more(self, source: Iterator[Task]) -> bool:
-        """Submit tasks from ``source``, up to the ``at_once`` limit. Returns True if ``READ_SLICE_S`` ran out first."""
-        until = time.monotonic() + READ_SLICE_S
-        for task in islice(source, self._at_once - len(self._unfinished)):
-            self._submit(task)
-            if time.monotonic() >= until:
-                return True
-        return False
+    def _submit_next(self, source: Iterator[Task]) -> bool:
+        """Submit one task. Returns False at the ``at_once`` limit, or if ``source`` has none now."""
+        if len(self._unfinished) >= self._at_once:
+            return False
+        try:
+            task = next(source)
+        except StopIteration:
+            return False
+        self._submit(task)
+        return True
 
     def _submit(self, task: Task) -> None:
         frames = self._codec.encode_body(task)
@@ -151,6 +152,31 @@ class _Pipeline(Listener[TaskDone], Generic[Value]):
             self._driver.act(self._machine.drop_waiting)
 
 
+class _GrowingList(Iterator[Task]):
+    """Iterates over a list. Unlike the list's own iterator, it continues if the list grows after it has ended."""
+
+    def __init__(self, tasks: list[Task]) -> None:
+        self._tasks = tasks
+        self._position = 0
+
+    def __next__(self) -> Task:
+        if self._position >= len(self._tasks):
+            raise StopIteration
+        self._position += 1
+        return self._tasks[self._position - 1]
+
+
+def _is_in_memory(tasks: object) -> bool:
+    """Whether reading never waits. No result is then yielded between reads, so the user's loop may remove tasks."""
+    # A subclass of a collection may compute its items.
+    views: tuple[object, ...] = ({}.keys(), {}.values(), {}.items())
+    return type(tasks) in (list, tuple, set, frozenset, dict, *map(type, views))
+
+
+def _iterator_of(tasks: Iterable[Task]) -> Iterator[Task]:
+    return _GrowingList(tasks) if type(tasks) is list else iter(tasks)
+
+
 class _BlockingSource(Iterator[Task]):
     """Reads the user's tasks, and has a thread serve the workers whenever a read takes long.
 
@@ -158,12 +184,12 @@ class _BlockingSource(Iterator[Task]):
     """
 
     def __init__(self, tasks: Iterable[Task], driver: BlockingDriver[TaskDone]) -> None:
-        self._tasks = iter(tasks)
+        self._tasks = _iterator_of(tasks)
         self._driver = driver
         self._read_began_at = math.inf  # This is infinite between reads.
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._serve_during_reads, name="zmesh-pipeline", daemon=True)
-        if not isinstance(tasks, list | tuple):
+        if not _is_in_memory(tasks):
             # Starting fails at interpreter exit, or at the thread limit. Workers are then served only between reads.
             with suppress(RuntimeError):
                 self._thread.start()
@@ -213,7 +239,8 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
         """Yield ``(task, result)`` in order of completion, until all tasks are done or ``stop`` is called.
 
         Args:
-            tasks: Each task is one frame, a list of frames or, with a codec, one value.
+            tasks: Each task is one frame, a list of frames or, with a codec, one value. Waiting results are yielded
+                between any two reads, and your loop may add tasks.
             return_exceptions: Whether to yield ``HandlerFailed`` as a task's result instead of raising it.
 
         Raises:
@@ -223,7 +250,7 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
         self._check_idle()
         source = _BlockingSource(tasks, self._driver)
         try:
-            for done in self._completions(source):
+            for done in self._completions(source, is_in_memory=_is_in_memory(tasks)):
                 if done.number in self._unfinished:
                     yield self._finish(done, return_exceptions)
         finally:
@@ -232,14 +259,23 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
             finally:
                 source.close()
 
-    def _completions(self, source: Iterator[Task]) -> Iterator[TaskDone]:
-        """Alternate between submitting tasks and yielding answers, until all are done or ``stop`` is called."""
+    def _completions(self, source: Iterator[Task], *, is_in_memory: bool) -> Iterator[TaskDone]:
+        """Alternate between submitting tasks and yielding answers, until all are done or ``stop`` is called.
+
+        A source that has ended is read again after each answer, because the user's loop may have added to it.
+        """
+        serve_at = time.monotonic() + READ_SLICE_S
         while True:
-            is_source_slow = self._submit_more(source)
-            if is_source_slow and not self._driver.is_stopped:
+            if time.monotonic() >= serve_at and not self._driver.is_stopped:
                 self._driver.wait_until(lambda: False, until=0.0)
-                continue
-            done = self._driver.next_stream_part() if self._unfinished else None
+                serve_at = time.monotonic() + READ_SLICE_S
+            has_answer = not is_in_memory and self._driver.count_unread()
+            if not has_answer and not self._driver.is_stopped:
+                if self._submit_next(source):
+                    continue
+                if not self._unfinished:
+                    return
+            done = self._driver.next_stream_part()
             if done is None:
                 self._driver.losses.add(STOPPED, len(self._unfinished))
                 return
@@ -273,7 +309,7 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
         if isinstance(tasks, AsyncIterable) and not isinstance(tasks, Iterable):
             completions = self._completions_of_async(tasks)
         else:
-            completions = self._completions(iter(tasks))
+            completions = self._completions(_iterator_of(tasks), is_in_memory=_is_in_memory(tasks))
         try:
             async for done in completions:
                 if done.number in self._unfinished:
@@ -282,17 +318,21 @@ class AsyncPipeline(_Pipeline[Value], AsyncHandle[TaskDone]):
             self._abandon_unfinished()
             await completions.aclose()
 
-    async def _completions(self, source: Iterator[Task]) -> AsyncGenerator[TaskDone]:
-        """Alternate between submitting tasks and yielding answers, until all are done."""
+    async def _completions(self, source: Iterator[Task], *, is_in_memory: bool) -> AsyncGenerator[TaskDone]:
+        """Alternate between submitting tasks and yielding answers, until all are done. See ``Pipeline``."""
+        serve_at = time.monotonic() + READ_SLICE_S
         while True:
-            is_source_slow = self._submit_more(source)
-            if is_source_slow:
+            if time.monotonic() >= serve_at:
                 await self._driver.give_way()
                 self._driver.receive_all()
-            elif self._unfinished:
-                yield await self._driver.next()
-            else:
-                return
+                serve_at = time.monotonic() + READ_SLICE_S
+            has_answer = not is_in_memory and self._driver.count_unread()
+            if not has_answer:
+                if self._submit_next(source):
+                    continue
+                if not self._unfinished:
+                    return
+            yield await self._driver.next()
 
     async def _completions_of_async(self, tasks: AsyncIterable[Task]) -> AsyncGenerator[TaskDone]:
         """Yield answers while another asyncio task submits ``tasks``. Raises any exception of the source."""
@@ -366,5 +406,5 @@ class PipelineMachine(WorkerQueueMachine):
         if task_number < self._first_wanted_number:
             return []
         lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
-        advice = "the task may be crashing the workers: check it before you submit it again"
+        advice = "the task may be crashing the workers, or need more than work_s: check it before you submit it again"
         return [ReportError(PeerLost(f"{lost}: {advice}"))]

@@ -183,7 +183,8 @@ class RequestProxy(_RequestProxy, BlockingService[None]):
     REQ sockets connect to the address ``clients``, and REP sockets to the address ``servers``.
 
     While no server is connected, up to ``waiting`` requests are queued, each for at most ``waiting_s`` seconds.
-    ``fair_queuing`` and ``skip_disconnected`` apply to that queue.
+    In that queue, clients take turns, and those of zmesh that have given up are skipped. ``fair_queuing`` and
+    ``skip_disconnected`` change that.
 
     With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
     """

@@ -301,7 +301,10 @@ def with_routing_id(
         if threading.get_ident() == main_thread:
             _retire([frame])
         routing_id = named_routing_id(frame) if is_named else frame.bytes
-        frames = receive_body(flags)
+        try:
+            frames = receive_body(flags)
+        except MessageTooLarge as error:
+            raise OversizedMessage(str(error), routing_id) from None
         frames.insert(0, routing_id)
         if seen is not None and routing_id not in seen:
             seen[routing_id] = descriptor_of(frame)

@@ -37,6 +37,9 @@ class WorkerCommand(enum.Enum):
     DISCONNECT = "disconnect"
     LEAVE = "leave"
 
+    # An enum's own hash is a Python function, and Majordomo looks up a command for every message.
+    __hash__ = object.__hash__
+
 
 class WorkerMessage(Struct, frozen=True):
     """A command with its arguments."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 from abc import abstractmethod
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -32,6 +33,10 @@ from zmesh.patterns.paranoid_pirate.messages import (
     WorkerMessage,
 )
 
+WORK_S: Final = 600.0
+# A queue remembers this many workers that have timed out during a request, in case they still reply.
+MAX_OVERDUE_WORKERS: Final = 10_000
+
 TOO_MANY: Final = (
     "%(owner)s dropped %(count)d request(s)%(service)s, because too many were waiting for a worker: add workers, or "
     "raise Limits(waiting=...)"
@@ -51,8 +56,8 @@ GIVEN_UP: Final = (
 class Limits:
     """The limits at which a queue drops a request, or considers a worker lost."""
 
-    work_s: float = 30.0
-    """A worker that sends no part of its reply for this many seconds is considered hung."""
+    work_s: float = WORK_S
+    """A request is reassigned if its worker sends no part of a reply for this many seconds. A late reply counts."""
     waiting_s: float = 30.0
     """A request is dropped after waiting this many seconds for a worker. The client is expected to retry."""
     waiting: int = 10_000
@@ -150,10 +155,17 @@ class RegisteredWorker:
         self.sends_heartbeats_at_work = False
 
 
+@dataclass(slots=True)
+class ReplyClaim:
+    """Decides whose reply a client gets once several workers may have its request: that of the first to begin one."""
+
+    worker: bytes | None = None
+
+
 class QueuedRequest:
     """A client's request. ``address`` is the return envelope: the routing id and the frames before the delimiter."""
 
-    __slots__ = ("address", "body", "expires_at", "failure", "is_partly_answered", "is_skipped", "tries")
+    __slots__ = ("address", "body", "claim", "expires_at", "failure", "is_partly_answered", "is_skipped", "tries")
 
     def __init__(self, address: Frames, body: Frames, expires_at: float) -> None:
         self.address = address
@@ -165,6 +177,16 @@ class QueuedRequest:
         self.failure: ErrorReply | None = None
         # If true, the client disconnected while a worker had this request, which is therefore not retried.
         self.is_skipped = False
+        # This is set once a worker has timed out on the request.
+        self.claim: ReplyClaim | None = None
+
+
+class OverdueWorker(NamedTuple):
+    """A worker that has timed out during a request. It is not registered, but its reply registers it again."""
+
+    service: bytes
+    # A copy without the body, because the worker may never be heard of again.
+    request: QueuedRequest
 
 
 class ServiceQueue:
@@ -210,6 +232,7 @@ class WorkerQueueMachine(QueueMachine):
         self._services: dict[bytes, ServiceQueue] = {}
         # The keys are the workers' routing ids.
         self._workers: dict[bytes, RegisteredWorker] = {}
+        self._overdue_workers: dict[bytes, OverdueWorker] = {}
         self._heartbeat_at: float | None = None
         # ``QueueStatistics`` describes these counters, which cover all services.
         self._reply_count = 0
@@ -341,6 +364,11 @@ class WorkerQueueMachine(QueueMachine):
         if message is None:
             self.refused += 1
             return self._remove(now, worker) if worker is not None else []
+        if worker is None and routing_id in self._overdue_workers:
+            if message.command is WorkerCommand.HEARTBEAT:
+                # Rejecting the worker would make it drop its reply.
+                return []
+            worker = self._reinstate(routing_id, message)
         if message.command is WorkerCommand.READY:
             if worker is not None:
                 return self._register_again(now, worker)
@@ -361,6 +389,18 @@ class WorkerQueueMachine(QueueMachine):
         worker.service.workers += 1
         return self.make_idle(now, worker)
 
+    def _reinstate(self, routing_id: bytes, message: WorkerMessage) -> RegisteredWorker | None:
+        """End a worker's time as overdue. If the message belongs to its reply, register it as busy and return it."""
+        overdue = self._overdue_workers.pop(routing_id)
+        is_reply = message.command in (WorkerCommand.PARTIAL, WorkerCommand.REPLY)
+        if not is_reply or tuple(message.address) != tuple(overdue.request.address):
+            return None
+        worker = self._workers[routing_id] = RegisteredWorker(routing_id, self._service(overdue.service))
+        worker.service.workers += 1
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REQUEST)
+        worker.request = overdue.request
+        return worker
+
     def _register_again(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         if self._codec.may_register_again:
             return self._take_request_back(now, worker)
@@ -378,19 +418,30 @@ class WorkerQueueMachine(QueueMachine):
         if tuple(message.address) != tuple(request.address):
             is_given_back = tuple(message.address) == NOBODY
             return self._take_request_back(now, worker) if is_given_back else self._expel(now, worker)
+        is_wanted = request.claim is None or self._claim_reply(worker, request.claim)
         if message.command is WorkerCommand.PARTIAL:
             request.is_partly_answered = True
             worker.reply_by = now + self._limits.work_s
             self._set_busy_deadline(now, worker)
-            return [self.answer_client(worker.service, request, message)] if request.failure is None else []
+            is_forwarded = is_wanted and request.failure is None
+            return [self.answer_client(worker.service, request, message)] if is_forwarded else []
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REPLY)
         worker.request = None
+        if not is_wanted:
+            return self.make_idle(now, worker)
         if request.failure is not None:
             if not accepts_errors(request.address):
                 return self.make_idle(now, worker)
             message = WorkerMessage(WorkerCommand.REPLY, request.address, request.failure)
         self._reply_count += 1
         return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
+
+    def _claim_reply(self, worker: RegisteredWorker, claim: ReplyClaim) -> bool:
+        """Return whether this worker was the first to reply. If so, the request no longer waits for another."""
+        if claim.worker is None:
+            claim.worker = worker.routing_id
+            worker.service.waiting.remove_if(lambda request: request.claim is claim)
+        return claim.worker == worker.routing_id
 
     def _take_request_back(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         """Handle a worker that is idle again without having answered, as after a failure of its handler."""
@@ -423,7 +474,7 @@ class WorkerQueueMachine(QueueMachine):
         effects: list[Effect[None]] = []
         for worker in list(self._workers.values()):
             if worker.lost_at <= now:
-                effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
+                effects += self._time_out(now, worker)
             else:
                 effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
         for service in list(self._services.values()):
@@ -443,12 +494,27 @@ class WorkerQueueMachine(QueueMachine):
     def progress(self, now: float, progress: Progress) -> None:
         """Extend a worker's deadline while its request or its reply is in transit."""
         worker = self._workers.get(progress.peer)
-        if worker is None or worker.request is None:
+        if worker is None or worker.request is None or worker.reply_by == -math.inf:
             return
         if progress.sent_bytes:
             worker.request_sent_at = now
         worker.reply_by = now + self._limits.work_s
         self._set_busy_deadline(now, worker)
+
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        self._stop_waiting_for(socket, sender)
+
+    def dropped_from_backlog(self, socket: str, frames: Frames) -> None:
+        message = self._codec.decode(frames[1:])
+        if message is not None and message.command is WorkerCommand.REPLY:
+            self._stop_waiting_for(socket, frames[0])
+
+    def _stop_waiting_for(self, socket: str, routing_id: bytes) -> None:
+        """Let a worker time out now, because the driver has dropped what was probably its reply."""
+        worker = self._workers.get(routing_id) if socket == WORKERS else None
+        if worker is not None and worker.request is not None:
+            worker.reply_by = -math.inf
+            worker.lost_at = -math.inf
 
     def _set_busy_deadline(self, now: float, worker: RegisteredWorker) -> None:
         """Set the deadline after which a busy worker is considered lost."""
@@ -488,6 +554,8 @@ class WorkerQueueMachine(QueueMachine):
             service.idle.clear()
             service.workers = 0
         self._overload.repair(service.waiting for service in self._services.values())
+        # An overdue worker's reply may have lost a part too.
+        self._overdue_workers.clear()
         busy = []
         for worker in self._workers.values():
             worker.service.workers += 1
@@ -502,6 +570,24 @@ class WorkerQueueMachine(QueueMachine):
         for service in self._services.values():
             effects += self._dispatch(now, service)
         return effects
+
+    def _time_out(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Remove a silent or hung worker. One with a request may only be slow, so it is not disconnected.
+
+        It gets no more heartbeats, so it registers again by itself if it is in fact idle.
+        """
+        request = worker.request
+        if request is None:
+            return [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
+        if request.claim is None:
+            request.claim = ReplyClaim(worker.routing_id if request.is_partly_answered else None)
+        copy = QueuedRequest(request.address, (), request.expires_at)
+        copy.claim = request.claim
+        copy.failure = request.failure
+        self._overdue_workers[worker.routing_id] = OverdueWorker(worker.service.name, copy)
+        if len(self._overdue_workers) > MAX_OVERDUE_WORKERS:
+            del self._overdue_workers[next(iter(self._overdue_workers))]
+        return self._remove(now, worker)
 
     def _remove_before_attempt(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         """Remove a worker that has not begun its request, if it has one. That does not count as an attempt."""
@@ -522,6 +608,9 @@ class WorkerQueueMachine(QueueMachine):
         request = worker.request
         worker.request = None
         if request is None:
+            return []
+        is_answered_by_another = request.claim is not None and request.claim.worker not in (None, worker.routing_id)
+        if is_answered_by_another:
             return []
         if request.is_skipped:
             self._count_dropped(SKIPPED, worker.service)

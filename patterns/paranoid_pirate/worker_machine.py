@@ -112,6 +112,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.has_handler_begun = False
         self._parts_sent = 0
         self._has_lost_part = False
+        self._has_lost_request = False
         self._does_queue_accept_leave = False
         self._is_connected = True
         self._buffered_requests: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
@@ -127,6 +128,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.has_handler_begun = False
         self._parts_sent = 0
         self._has_lost_part = False
+        self._has_lost_request = False
         return self._send(now, self._ready_message)
 
     def meet_peer(self, socket: str, routing_id: bytes | None) -> None:
@@ -161,6 +163,10 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         heartbeats to a busy worker.
         """
         self._queue_lost_at = now + self._pulse.silence_s
+
+    def dropped_oversized(self, socket: str, sender: bytes) -> None:
+        """Reconnect at the next heartbeat. Otherwise, the queue would wait ``work_s`` for a reply."""
+        self._has_lost_request = True
 
     def send_part(self, now: float, body: Frames) -> WorkerEffects:
         """Send a partial reply. Use ``reply`` for the last part."""
@@ -270,7 +276,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return []
         if self.state is WorkerState.PAUSING:
             return self._reconnect(now, WorkerEvent.RETRY) if now >= self._next_send_at else []
-        if self.state is WorkerState.IDLE and now >= self._queue_lost_at:
+        if self.state is WorkerState.IDLE and (now >= self._queue_lost_at or self._has_lost_request):
             self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
             disconnect = self._disconnect(now)
             return [*disconnect, *self._reconnect(now, WorkerEvent.RETRY, lingers=bool(disconnect))]

@@ -108,7 +108,7 @@ def test_replies_in_parts_of_the_second_version() -> None:
     assert talk.say(b"W", b"MDPW02", b"\x04", b"C", b"", b"2") == [[b"C", b"MDPC02", b"\x03", b"echo", b"2"]]
     talk.say(*request)
     talk.say(b"V", b"MDPW02", b"\x03", b"C", b"", b"1")
-    assert talk.wait_until(1.0) == [[b"V", b"MDPW02", b"\x06"]]  # it is lost; no other may begin the answer again
+    assert talk.wait_until(1.0) == []  # it is lost; no other may begin the answer again
     assert talk.broker.statistics().requests_dropped == 1
 
 

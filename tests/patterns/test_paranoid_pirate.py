@@ -184,7 +184,6 @@ def test_the_request_of_a_lost_worker_goes_to_another() -> None:
     assert queue.handle_timeout(12.0) == [
         SendMessage(WORKERS, [b"3", HEARTBEAT])
     ]  # it does not have to send heartbeats while it works
-    assert queue.receive(12.5, WORKERS, [b"2", b"C", b"", b"late"]) == []
     assert queue.handle_timeout(17.0) == []
     assert queue.statistics().workers == 0
     assert queue.receive(17.1, WORKERS, [b"4", READY]) == [SendMessage(WORKERS, [b"4", *REQUEST])]

@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import zmq
 
 from tests.patterns.peers import PATIENCE_MS, end, on_event_loop, raw_socket, start
+from tests.patterns.test_paranoid_pirate import receive_command
 from zmesh.errors import PeerLost, UsageError
 from zmesh.patterns import AsyncParanoidPirateWorker, AsyncPipeline, Limits, ParanoidPirateWorker, Pipeline, Pulse
 from zmesh.patterns.paranoid_pirate import WORKERS
@@ -181,19 +185,122 @@ async def test_the_event_loop_runs_while_a_slow_source_is_read() -> None:
         serving.cancel()
 
 
-def test_a_loop_may_change_the_source_of_its_tasks() -> None:
-    is_handled = threading.Event()
-    pending = [b"%d" % number for number in range(20)]
+def run_loop(is_async: bool, tasks: Iterable[bytes], body: Callable[[bytes], object], at_once: int = 1000) -> None:
+    """Call ``body(task)`` for each result of a pipeline that has one worker."""
 
-    def slowly() -> Iterator[bytes]:
-        for task in pending:
-            yield task
-            is_handled.wait(PATIENCE_S)
+    async def main() -> None:
+        async with AsyncPipeline(ANYWHERE, at_once=at_once, pulse=PATIENT) as pipeline:
+            with worker_of(pipeline.endpoint(), list):
+                async for task, _ in pipeline.results(tasks):
+                    body(task)
 
-    with Pipeline(ANYWHERE, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), setting(is_handled)):
-        for task, _ in pipeline.results(slowly()):
-            pending.remove(task)
-    assert pending == []
+    if is_async:
+        asyncio.run(main())
+        return
+    with Pipeline(ANYWHERE, at_once=at_once, pulse=PATIENT) as pipeline, worker_of(pipeline.endpoint(), list):
+        for task, _ in pipeline.results(tasks):
+            body(task)
+
+
+both_kinds = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
+
+
+@both_kinds
+def test_results_are_yielded_between_the_reads_of_a_slow_source(is_async: bool) -> None:
+    has_result = threading.Event()
+    run_loop(is_async, slow_tasks(has_result), lambda _: has_result.set())
+
+
+def test_every_waiting_result_is_yielded_before_the_next_read() -> None:
+    results: list[bytes] = []
+
+    def tasks() -> Iterator[bytes]:
+        yield from [b"1", b"2"]
+        worker.send(b"\x01")
+        for _ in range(2):
+            worker.send_multipart(receive_command(worker))
+        while pipeline._machine.statistics().replies < 2:
+            worker.recv()
+        yield b"3"
+        assert results == [b"1", b"2"]
+        worker.send_multipart(receive_command(worker))
+
+    with (
+        Pipeline(ANYWHERE, pulse=Pulse(0.02, PATIENCE_S)) as pipeline,
+        raw_socket(zmq.DEALER, connect=pipeline.endpoint()) as worker,
+    ):
+        for task, _ in pipeline.results(tasks()):
+            results.append(task)  # The source looks at the list meanwhile.
+    assert results == [b"1", b"2", b"3"]
+
+
+class Frontier(Iterator[bytes]):
+    """A source that ends whenever it is empty, and continues once a task has been added."""
+
+    def __init__(self, tasks: Iterable[bytes]) -> None:
+        self._tasks = deque(tasks)
+        self.append = self._tasks.append
+
+    def __next__(self) -> bytes:
+        if not self._tasks:
+            raise StopIteration
+        return self._tasks.popleft()
+
+
+@both_kinds
+@pytest.mark.parametrize("at_once", [1, 3, 1000])
+@pytest.mark.parametrize("kind", [list, Frontier])
+def test_a_loop_that_adds_to_its_source_gets_every_task(kind: type, at_once: int, is_async: bool) -> None:
+    tasks = kind([b"1"])
+    done = []
+
+    def add_children(task: bytes) -> None:
+        done.append(int(task))
+        if int(task) < 16:
+            tasks.append(b"%d" % (2 * int(task)))
+            tasks.append(b"%d" % (2 * int(task) + 1))
+
+    run_loop(is_async, tasks, add_children, at_once)
+    assert sorted(done) == list(range(1, 32))
+
+
+@both_kinds
+@pytest.mark.parametrize("kind", [list, set])
+def test_a_loop_may_remove_finished_tasks_from_a_collection(kind: type, is_async: bool) -> None:
+    pending = kind(b"%d" % number for number in range(500))
+    run_loop(is_async, pending, pending.remove)
+    assert not pending
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_result_of_a_task_that_exceeds_work_s_counts(workers: int) -> None:
+    def handle(frames: list[bytes]) -> list[bytes]:
+        while not pipeline._machine.statistics().workers_lost:
+            time.sleep(0.01)
+        return frames
+
+    with Pipeline(ANYWHERE, work_s=0.1, tries=100, pulse=Pulse(0.05, PATIENCE_S)) as pipeline, ExitStack() as stack:
+        for _ in range(workers):
+            stack.enter_context(worker_of(pipeline.endpoint(), handle))
+        assert list(pipeline.results([b"slow"])) == [(b"slow", [b"slow"])]
+        assert list(pipeline.results([b"next"])) == [(b"next", [b"next"])]
+
+
+@pytest.mark.parametrize("codec", [None, "msgpack"])
+@pytest.mark.parametrize("refuser", ["pipeline", "worker"])
+@on_event_loop
+async def test_an_oversized_task_or_result_does_not_wait_for_work_s(refuser: str, codec: Any) -> None:
+    limits = {name: 1000 if name == refuser else 2**20 for name in ("pipeline", "worker")}
+    common = {"pulse": Pulse(0.05, PATIENCE_S), "codec": codec}
+    async with (
+        asyncio.timeout(PATIENCE_S),
+        AsyncPipeline(ANYWHERE, tries=1, max_frame_bytes=limits["pipeline"], **common) as pipeline,
+        AsyncParanoidPirateWorker(pipeline.endpoint(), max_frame_bytes=limits["worker"], **common) as worker,
+    ):
+        serving = asyncio.create_task(worker.serve(lambda _: bytes(50_000)))
+        with pytest.raises(PeerLost):
+            await anext(pipeline.results([bytes(50_000 if refuser == "worker" else 1)]))
+        serving.cancel()
 
 
 def test_workers_get_their_tasks_while_the_source_blocks_on_the_callers_thread() -> None:
