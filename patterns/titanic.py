@@ -32,9 +32,11 @@ from typing import Any, Final, NamedTuple, Self
 import zmq
 
 from zmesh.base.clock_steps import ClockSteps
+from zmesh.base.process.forks import OwningProcess
 from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
+from zmesh.base.sqlite.connections import open_connection
 from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep, open_private
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
@@ -290,6 +292,7 @@ class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
     """``TitanicServer`` for asyncio. It works for as long as its ``async with`` block lasts."""
 
     async def __aenter__(self) -> Self:
+        self._driver.check_not_parents()
         self._store = await in_thread(self._open_store)
         try:
             self._machine.restore(self._store.unanswered())
@@ -301,6 +304,8 @@ class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        if self._driver.belongs_to_parent:
+            return
         self._working.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._working
@@ -522,6 +527,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     """
 
     wants_health = True
+    has_file = True
 
     def __init__(
         self,
@@ -801,12 +807,12 @@ class TitanicStore:
     def __init__(self, path: Path, *, max_file_bytes: int, keep_s: float) -> None:
         self._keep_s = keep_s
         self._clock_steps = ClockSteps(lambda: time.time_ns() // 10**6, clock_with_sleep())
+        self._owner = OwningProcess()
         self._lock = threading.RLock()
         real_path = os.path.realpath(path)
         _create_private(real_path)
         try:
-            # One thread at a time uses the connection, though not always the one that opened it.
-            self._file = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.0)
+            self._file = open_connection(path)
         except sqlite3.Error as error:
             raise JournalError(f"{path} cannot be opened: {error}") from None
         try:
@@ -847,7 +853,9 @@ class TitanicStore:
 
     def close(self) -> None:
         # Wait for the lock, because another thread may still be running an operation whose caller was cancelled.
-        call_locked(self._lock, self._file.close)
+        # A forked child could wait for ever, because it does not have that thread.
+        if self._owner.is_current:
+            call_locked(self._lock, self._file.close)
 
     def _save_request(self, job: DiskJob) -> tuple[bytes, Frames]:
         self._file.execute(

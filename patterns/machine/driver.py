@@ -601,19 +601,28 @@ class Driver(ABC, Generic[Item]):
         }
         self._sockets = {}
         self._is_inherited = True
-        self.belongs_to_parent = any(config.bind for config in self._configs.values())
+        self.belongs_to_parent = self._machine.has_file or any(config.bind for config in self._configs.values())
 
     @property
     def _can_reopen(self) -> bool:
         """Whether this is a forked child that may open its own sockets. It cannot bind the parent's endpoints."""
         return self._is_inherited and not self.belongs_to_parent
 
+    def check_not_parents(self) -> None:
+        """Raise ``UsageError`` in a forked child, if the endpoint or the file belongs to the parent."""
+        if self.belongs_to_parent:
+            raise self._parents_error()
+
+    def _parents_error(self) -> UsageError:
+        resource = "file" if self._machine.has_file else "endpoint"
+        return UsageError(
+            f"{self._owner} was opened before this process forked, and its {resource} belongs to the parent: create "
+            "it after the fork"
+        )
+
     def _not_open_error(self, advice: str) -> UsageError:
         if self._is_inherited and not self._can_reopen:
-            return UsageError(
-                f"{self._owner} was opened before this process forked, and its endpoint belongs to the parent: create "
-                "it after the fork"
-            )
+            return self._parents_error()
         return UsageError(f"{self._owner} {advice}")
 
     # -- errors and warnings -------------------------------------------------------------------------------------------

@@ -135,6 +135,8 @@ class PatternMachine(Generic[Item]):
     is_two_way = False
     # If true, the driver reads a socket only while ``is_full`` is false. The user must have set ``zmq.RCVHWM`` to 0.
     applies_backpressure = False
+    # If true, the pattern has a file, so a forked child cannot take it over with connections of its own.
+    has_file = False
     # The warning about messages that exceed ``backlog_bytes`` gives this advice.
     backlog_advice = "remove the limit with the socket option {zmq.RCVHWM: 0}"
 

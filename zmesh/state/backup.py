@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -152,14 +152,11 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
     Deleted values remain in two places: in the Raft log, and in SQLite's free pages. ``starts_new_group`` says that the
     copy will be restored as a new group. Raises ``JournalError``.
     """
-    # The import is deferred, because it is slow, and every program loads this module.
-    import tempfile
-
     if not is_plain(copy):  # The file is encrypted.
         return
     # The work happens in a directory of its own, because a journal creates further files beside itself.
-    with tempfile.TemporaryDirectory(dir=copy.parent) as directory:
-        working_copy = copy.rename(Path(directory, "copy"))
+    with scratch_directory(copy.parent) as directory:
+        working_copy = copy.rename(directory / "copy")
         with closing(Journal(working_copy, RAFT_FILE)) as journal:
             log = RaftLog(journal)
             _shorten_log(log, starts_new_group=starts_new_group)
@@ -244,17 +241,29 @@ def _move_redo_log(database: Path, renamed: Path) -> None:
 
 def _copy_file(copy: Path, new: Path) -> None:
     """Copy a backup. If the destination is encrypted, no plain file appears there, not even for a moment."""
-    # The imports are deferred, because they are slow, and every program loads this module.
+    # The import is deferred, because it is slow, and every program loads this module.
     import shutil
-    import tempfile
 
     key = find_key(new)
     if key is None or not is_plain(copy):
         shutil.copyfile(copy, new)
         return
     # SQLite writes to the file that it encrypts, so it gets a temporary copy.
-    with tempfile.TemporaryDirectory() as directory:
-        encrypt_file(Path(shutil.copyfile(copy, Path(directory, "copy"))), new, key, PAGE_BYTES)
+    with scratch_directory() as directory:
+        encrypt_file(Path(shutil.copyfile(copy, directory / "copy")), new, key, PAGE_BYTES)
+
+
+@contextmanager
+def scratch_directory(parent: Path | None = None, prefix: str | None = None) -> Iterator[Path]:
+    """A temporary directory. Unlike that of ``TemporaryDirectory``, it survives the exit of a forked child."""
+    import shutil
+    import tempfile
+
+    directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _verified_schema(copy: Path, path: Path) -> Schema:

@@ -19,6 +19,8 @@ from concurrent.futures import Future
 from typing import Any, Final, Generic, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
+from zmesh.base.process.forks import OwningProcess
+
 P = ParamSpec("P")
 T = TypeVar("T")
 # Python's default thread pool has at most this many threads too.
@@ -171,13 +173,22 @@ def new_runner(make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None)
     """Provide an ``asyncio.Runner`` that can be closed during interpreter shutdown.
 
     Closing a runner starts a thread that waits for the loop's pool. A failure to start that thread is ignored.
+
+    A forked child abandons the runner. Closing it would run the cleanup code of the parent's tasks, which closes the
+    parent's files, and would remove the parent's descriptors from the selector that both processes share.
     """
+    owner = OwningProcess()
     runner = asyncio.Runner(loop_factory=make_loop)
     try:
         yield runner
     finally:
-        with contextlib.suppress(RuntimeError):
-            runner.close()
+        if owner.is_current:
+            with contextlib.suppress(RuntimeError):
+                runner.close()
+        else:
+            from zmesh.base.interpreter.immortal import make_immortal  # It loads ctypes.
+
+            make_immortal((runner, asyncio.all_tasks(runner.get_loop())))
 
 
 class Cancellable(Protocol):

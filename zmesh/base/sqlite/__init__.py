@@ -7,6 +7,7 @@ brings its own ``Schema`` and the functions that read and write its tables. Noth
 
 - ``journal``: ``Journal``, the writing thread with group commit, and online copies for backups
 - ``files``: opening, checking and replacing a file; marking and reporting damaged files
+- ``connections``: connections that a forked child cannot harm, which Titanic uses too
 - ``reserve``: disk space that is set aside, so that deleting still works on a full disk
 - ``encryption``: the storage key of a mesh, and connections to encrypted files
 """

@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from zmesh.base.config import user_path
 from zmesh.base.extras import install_advice
+from zmesh.base.sqlite.connections import open_connection
 from zmesh.base.text_files import read_text
 from zmesh.errors import JournalError
 
@@ -46,6 +47,8 @@ PLAIN_HEADER: Final = b"SQLite format 3\0"
 # The first line of an audit log has at most this size.
 MAX_HEADER_BYTES: Final = 1024
 BYTE_VALUES: Final = 256
+# Encrypting a file waits this long for another process to close it.
+ENCRYPTION_LOCK_WAIT_S: Final = 5.0
 
 
 class StorageKey(Struct, frozen=True):
@@ -180,19 +183,19 @@ def looks_encrypted(page: bytes) -> bool:
     return len(set(page)) == BYTE_VALUES and len(zlib.compress(page)) > len(page)
 
 
-def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:
-    """Like ``sqlite3.connect``, for a file that is encrypted or new. Raises ``JournalError``."""
-    connection = _driver().connect(path, factory=_connection_class(), **options)
+def connect_encrypted(path: Path, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:
+    """Like ``open_connection``, for a file that is encrypted or new. Raises ``JournalError``."""
+    connection = open_connection(path, _connection_class(), **options)
     # SQLCipher would otherwise also write each raised error to standard error.
     connection.execute("PRAGMA cipher_log_level = NONE")
     connection.execute(f"PRAGMA key = \"x'{key.derive('sqlite').hex()}'\"")
     connection.execute(f"PRAGMA cipher_page_size = {page_bytes}")
-    return cast("sqlite3.Connection", connection)
+    return connection
 
 
 def encrypt_file(path: Path, new: Path, key: StorageKey, page_bytes: int) -> None:
     """Copy a plain file into the empty file ``new``, encrypted. Raises ``sqlite3.Error``."""
-    source = _driver().connect(str(path), factory=_connection_class(), isolation_level=None)
+    source = open_connection(path, _connection_class(), lock_wait_s=ENCRYPTION_LOCK_WAIT_S)
     try:
         source.execute("PRAGMA locking_mode = EXCLUSIVE")
         # This fails if another process has the file open.

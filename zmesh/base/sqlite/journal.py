@@ -39,6 +39,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, Literal, TypeVar
 from weakref import WeakValueDictionary
 
+from zmesh.base.process.forks import OwningProcess
 from zmesh.base.sqlite.files import JournalLoss, Schema, explain, is_of_full_disk, open_file, spare_pages
 from zmesh.base.sqlite.reserve import JournalReserve
 from zmesh.errors import JournalError
@@ -178,6 +179,7 @@ class Journal:
         on_loss: Callable[[JournalLoss], None] | None = None,
     ) -> None:
         self.path = path
+        self.owner = OwningProcess()
         self.losses: Counter[str] = Counter()
         self.commits = 0
         self.commits_failed = 0
@@ -213,7 +215,9 @@ class Journal:
     def open_at(path: Path) -> Journal | None:
         """The journal that this process has open there, if any."""
         journal = _open_journals.get(path)
-        return None if journal is None or journal.is_closed else journal
+        if journal is None or journal.is_closed or not journal.owner.is_current:
+            return None
+        return journal
 
     # -- submitting tasks ----------------------------------------------------------------------------------------------
 

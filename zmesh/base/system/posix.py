@@ -454,6 +454,17 @@ def unlock_file(descriptor: int) -> None:
     fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
+def lock_range(descriptor: int, start: int, length: int) -> bool:
+    """Try to take a POSIX lock on some bytes of a file. Closing any descriptor of that file releases the lock."""
+    import fcntl
+
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
+    except BlockingIOError, PermissionError:
+        return False
+    return True
+
+
 def try_lock(name: str) -> ExitStack | None:
     """Take a lock of this machine, which leaves no file behind. Returns None while another process holds it.
 

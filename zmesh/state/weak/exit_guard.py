@@ -6,6 +6,7 @@ import asyncio
 import atexit
 
 from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.forks import OwningProcess
 from zmesh.base.process.tasks import Tasks
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.weak.replicator import Replicator
@@ -28,6 +29,7 @@ class ExitGuard:
         self._tasks = Tasks(incidents)
         self._is_guarding = False
         self._is_closed = False
+        self._owner = OwningProcess()
 
     def wrote(self, number: int, dot: Dot) -> None:
         """Record a write to a shard."""
@@ -48,7 +50,7 @@ class ExitGuard:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
             machine = self._replicator.machine
-            if machine is not None and self._unconfirmed and not self._is_closed:
+            if machine is not None and self._unconfirmed and not self._is_closed and self._owner.is_current:
                 await self._replicator.wait_until_replicated(machine, self._hand_over_s, waits_for_silent_nodes=True)
                 self._report()
             raise
@@ -57,4 +59,5 @@ class ExitGuard:
             atexit.unregister(self._report)
 
     def _report(self) -> None:
-        self._unconfirmed.report_as_lost(self._incidents, self._own)
+        if self._owner.is_current:
+            self._unconfirmed.report_as_lost(self._incidents, self._own)

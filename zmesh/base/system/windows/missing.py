@@ -32,6 +32,7 @@ def _ignore(*arguments: object, **options: object) -> None:
 abstract_address = _refuse
 adopt_orphans = _refuse
 cannot_shrink = _refuse
+lock_range = _refuse
 open_memory_file = _refuse
 packet_socket = _refuse
 resident_bytes = _refuse
