@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
-from zmesh.base.process.forks import listening_ports
+from zmesh.base.process.forks import listening_endpoints
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.system import PORT_TAKEN_ERRORS
 from zmesh.errors import AddressInUse
@@ -51,11 +51,16 @@ class BoundSockets(Struct, frozen=True):
     monitors: tuple[SocketMonitor, ...]
     base_port: int
 
+    @property
+    def listeners(self) -> tuple[zmq.Socket[bytes], ...]:
+        """The four sockets, in the order of their ports."""
+        return self.introduction, self.control, self.data, self.publish
+
     def close(self) -> None:
         """Close all sockets if they are not used after all. Call this on the thread that bound them."""
         for monitor in self.monitors:
             monitor.close()
-        for bound in (self.introduction, self.control, self.data, self.publish):
+        for bound in self.listeners:
             bound.close(linger=0)
 
 
@@ -80,7 +85,8 @@ def bind_port_block(
         taken = _try_bind(sockets, host)
         if taken is None:
             # Register the ports, so that a forked child can let go of the listeners that it inherits.
-            listening_ports.setdefault(context, set()).update(range(base, base + PORTS_PER_NODE))
+            endpoints = listening_endpoints.setdefault(context, set())
+            endpoints.update(bound.getsockopt_string(zmq.LAST_ENDPOINT) for bound in sockets.listeners)
             return sockets
         sockets.close()
         if port is not None and port != 0:
@@ -138,8 +144,7 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
 
     Raises ``ConfigurationError`` for other errors.
     """
-    in_order = (sockets.introduction, sockets.control, sockets.data, sockets.publish)
-    for port, bound in enumerate(in_order, sockets.base_port):
+    for port, bound in enumerate(sockets.listeners, sockets.base_port):
         # On some systems, ``bind`` succeeds although another program listens on this port at an overlapping address.
         if has_hidden_conflict(host, port):
             return port

@@ -24,6 +24,8 @@ from tests.node.control.mesh import Mesh
 from tests.support.real_meshes import PATIENCE_S, always_batch, config, in_loop, until
 from zmesh import AgentMessage, AgentNetwork, Capability, PeerLost, Timings, UsageError
 from zmesh.base.config import endpoint_of
+from zmesh.base.process.forks import socket_owners
+from zmesh.base.system.borrowed_sockets import BorrowedSocket, borrow_socket
 from zmesh.transport.port_block import bind_port_block
 from zmesh.transport.zeromq import connect
 
@@ -68,7 +70,7 @@ def worker() -> Iterator[int]:
         process.close()
 
 
-def kept_by_a_child(*sockets: socket.socket) -> list[bool]:
+def kept_by_a_child(*sockets: BorrowedSocket) -> list[bool]:
     with worker() as pid:
         return [os.readlink(f"/proc/{pid}/fd/{each.fileno()}").startswith("socket:") for each in sockets]
 
@@ -138,6 +140,40 @@ async def test_a_child_keeps_a_udp_socket_with_the_port_number_of_its_node(home:
             assert kept_by_a_child(datagrams) == [True]
 
 
+@in_loop
+async def test_a_child_keeps_a_listener_with_the_port_of_its_node_at_another_address(home: Path) -> None:
+    async with AgentNetwork(config(home, "work")) as network:
+        with socket.create_server(("::1", network.registry.nodes()[0].port), family=socket.AF_INET6) as server:
+            assert kept_by_a_child(server) == [True]
+
+
+@in_loop
+async def test_a_child_keeps_the_mdns_socket_of_its_program_but_not_those_of_its_node(home: Path) -> None:
+    before = socket_owners.copy()
+    async with AgentNetwork(config(home, "work", mdns=True)) as network:
+        await until(lambda: network.info().discovery["mdns"].startswith("announcing"), "mDNS has started")
+        (discovery,) = socket_owners - before
+        with socket.socket(type=socket.SOCK_DGRAM) as own:
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            own.bind(("127.0.0.1", 5353))
+            assert kept_by_a_child(own) == [True]
+        assert set(kept_by_a_child(*map(borrow_socket, discovery.descriptors()))) == {False}
+
+
+@in_loop
+async def test_a_fork_under_a_default_timeout_leaves_the_sockets_of_the_program_blocking(home: Path) -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs, socket.create_server(("127.0.0.1", 0)) as server:
+        async with AgentNetwork(config(home, "work")):
+            socket.setdefaulttimeout(30)
+            try:
+                with worker():
+                    assert [os.get_blocking(each.fileno()) for each in (ours, theirs, server)] == [True] * 3
+            finally:
+                socket.setdefaulttimeout(None)
+
+
 def test_a_child_keeps_sockets_at_addresses_that_zeromq_no_longer_uses(tmp_path: Path) -> None:
     identity = Mesh(tmp_path, "lab").identity("work")
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
@@ -147,6 +183,8 @@ def test_a_child_keeps_sockets_at_addresses_that_zeromq_no_longer_uses(tmp_path:
         address = "127.0.0.1", bound.base_port
         connect(dealer, endpoint_of(*address))
         with socket.create_server(address) as server, socket.create_connection(address) as client:
+            assert kept_by_a_child(server, client) == [True, True]
+            client.setblocking(False)
             assert kept_by_a_child(server, client) == [True, False], "the client looks like the dealer's connection"
             dealer.close(0)
             assert kept_by_a_child(server, client) == [True, True]

@@ -43,6 +43,7 @@ import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.process.forks import socket_owners
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import MAX_HOSTS
 from zmesh.base.system.network_interfaces import InterfaceAddress, list_addresses
@@ -210,6 +211,7 @@ class MdnsDiscovery:
         self._info = self._describe()
         local_hosts = [address.host for address in self._interfaces]
         self._zeroconf = AsyncZeroconf(interfaces=local_hosts, ip_version=_ip_version(local_hosts))
+        socket_owners.add(self)
         instance = self._zeroconf.zeroconf
         await instance.async_wait_for_start()
         if not instance.engine.senders:
@@ -223,6 +225,13 @@ class MdnsDiscovery:
         self._tasks.supervise("mDNS announcement", self._watch_alone)
         self._restart_queries(ASK_AGAIN.first_s)
         self._set_state_from_sockets(instance)
+
+    def descriptors(self) -> list[int]:
+        """The descriptors of the open sockets. A forked child gives them up, or it would take replies to this node."""
+        if self._zeroconf is None:
+            return []
+        readers = self._zeroconf.zeroconf.engine.readers
+        return [reader.fileno for reader in readers if not reader.transport.is_closing()]
 
     def _lan_interfaces(self) -> list[str]:
         return [address.host for address in self._interfaces if not is_loopback(address.host)]
