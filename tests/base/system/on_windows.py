@@ -17,6 +17,7 @@ from unittest import mock
 import zmesh
 from zmesh.base import system
 from zmesh.base.model import now_ms
+from zmesh.base.system.borrowed_sockets import borrow_socket, duplicate_socket
 from zmesh.base.system.windows.api import advapi32, check, kernel32
 from zmesh.errors import KeystoreError
 from zmesh.node.clients.server import accepting_clients
@@ -142,6 +143,20 @@ class Safety(unittest.IsolatedAsyncioTestCase):
             lock.release()
             with system.try_lock(f"zmesh-test-{os.getpid()}"):
                 assert system.try_lock(f"zmesh-test-{os.getpid()}") is None
+
+    def test_borrowed_socket_keeps_its_mode_and_stays_open(self):
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            self.addCleanup(socket.setdefaulttimeout, None)
+            socket.setdefaulttimeout(30)
+            assert borrow_socket(ours.fileno()).getpeername() == theirs.getsockname()
+            assert borrow_socket(ours.fileno()).getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+            with duplicate_socket(ours.fileno()) as duplicate:
+                duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 10)
+                closed = duplicate.fileno()
+            self.assertRaises(OSError, borrow_socket, closed)
+            # A socket that is not blocking would raise BlockingIOError.
+            self.assertRaises(TimeoutError, ours.recv, 1)
 
     def test_agent_is_loaded_by_a_path_with_a_drive(self):
         (self.public / "greeter.py").write_text("async def greet(message): ...")
