@@ -16,6 +16,7 @@ import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any, Final, Generic
 
 import zmq
@@ -280,16 +281,19 @@ class MajordomoClient(_MajordomoClient[Value], BlockingHandle[list[bytes]]):
             self._driver.act(self._begin_request, name, frames, patience_s)
 
         try:
-            call_locked(self._driver.request_lock, begin)
-            while part := self._driver.next_stream_part():  # An empty list marks the end of the reply.
-                yield part
-        finally:
-            if has_begun:
-                try:
+            try:
+                call_locked(self._driver.request_lock, begin)
+                # An empty list marks the end of the reply.
+                yield from takewhile(bool, iter(self._driver.next_stream_part, None))
+            finally:
+                if has_begun:
                     if self._driver.is_usable:
                         self._driver.act(self._machine.cancel, NO_CALL_ID)
-                finally:
                     self._requesting_pid = 0
+                    has_begun = False
+        finally:
+            if has_begun:  # Ctrl-C has interrupted the cleanup.
+                self._requesting_pid = 0
 
     def _begin_request(self, now: float, name: bytes, frames: Frames, patience_s: float) -> list[Effect[list[bytes]]]:
         self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.

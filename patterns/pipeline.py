@@ -27,6 +27,7 @@ from zmesh.patterns.machine.codec import Body, CodecChoice, FrameCodec, Value, c
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Listener, StoppableHandle
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, ReportError
 from zmesh.patterns.machine.settings import Pulse, check_counts
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
@@ -189,10 +190,14 @@ class _BlockingSource(Iterator[Task]):
         self._read_began_at = math.inf  # This is infinite between reads.
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._serve_during_reads, name="zmesh-pipeline", daemon=True)
-        if not _is_in_memory(tasks):
-            # Starting fails at interpreter exit, or at the thread limit. Workers are then served only between reads.
-            with suppress(RuntimeError):
-                self._thread.start()
+
+    def start(self) -> None:
+        uninterrupted(self._start_thread)
+
+    def _start_thread(self) -> None:
+        # Starting fails at interpreter exit, or at the thread limit. Workers are then served only between reads.
+        with suppress(RuntimeError):
+            self._thread.start()
 
     def __next__(self) -> Task:
         try:
@@ -203,10 +208,11 @@ class _BlockingSource(Iterator[Task]):
 
     def close(self) -> None:
         self._read_began_at = math.inf  # Ctrl-C may have interrupted the end of a read.
-        self._is_closed.set()
-        # The garbage collector may close an abandoned ``results`` on any thread.
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join()
+        if self._thread.is_alive():
+            uninterrupted(self._is_closed.set)
+            # The garbage collector may close an abandoned ``results`` on any thread.
+            if self._thread is not threading.current_thread():
+                self._thread.join()
 
     def _serve_during_reads(self) -> None:
         # If the pipeline fails or is closed, the user's thread gets the error from its own next call.
@@ -250,14 +256,28 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
         self._check_idle()
         source = _BlockingSource(tasks, self._driver)
         try:
-            for done in self._completions(source, is_in_memory=_is_in_memory(tasks)):
-                if done.number in self._unfinished:
-                    yield self._finish(done, return_exceptions)
-        finally:
             try:
-                self._abandon_unfinished()
+                yield from self._results(source, _is_in_memory(tasks), return_exceptions)
             finally:
-                source.close()
+                self._end_results(source)
+        except BaseException:
+            self._end_results(source)  # Ctrl-C may have interrupted the first attempt.
+            raise
+
+    def _results(
+        self, source: _BlockingSource[Task], is_in_memory: bool, return_exceptions: bool
+    ) -> Iterator[tuple[Task, Body]]:
+        if not is_in_memory:
+            source.start()
+        for done in self._completions(source, is_in_memory=is_in_memory):
+            if done.number in self._unfinished:
+                yield self._finish(done, return_exceptions)
+
+    def _end_results(self, source: _BlockingSource[Task]) -> None:
+        try:
+            self._abandon_unfinished()
+        finally:
+            source.close()
 
     def _completions(self, source: Iterator[Task], *, is_in_memory: bool) -> Iterator[TaskDone]:
         """Alternate between submitting tasks and yielding answers, until all are done or ``stop`` is called.

@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Self
 
+from zmesh.base.process.interruptions import SIGNAL_CHECK_S
 from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.base.public import exported_from
@@ -31,7 +32,7 @@ from zmesh.patterns.machine.codec import CodecChoice, FrameCodec, Value, codec_o
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.handles import AsyncHandle
-from zmesh.patterns.machine.interruptions import SIGNAL_CHECK_S, uninterrupted
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,

@@ -131,7 +131,13 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
         process_id = os.getpid()
         if self._fetching_pid == process_id:
             raise UsageError(ONE_AT_A_TIME)
-        self._fetching_pid = process_id
+        try:
+            self._fetching_pid = process_id
+            yield from self._chunks(name, first)
+        finally:
+            self._fetching_pid = 0  # Ctrl-C may have interrupted the cleanup.
+
+    def _chunks(self, name: bytes, first: int) -> Iterator[bytes]:
         try:
             self._driver.act(self._begin_fetch, name, first)
             while (chunk := self._driver.next_stream_part()) is not None:
@@ -140,12 +146,10 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
                     return
                 yield chunk.body
         finally:
-            try:
-                if self._driver.is_usable:
-                    self._driver.discard_arrived()
-                    self._driver.act(self._machine.cancel, NO_CALL_ID)
-            finally:
-                self._fetching_pid = 0
+            if self._driver.is_usable:
+                self._driver.discard_arrived()
+                self._driver.act(self._machine.cancel, NO_CALL_ID)
+            self._fetching_pid = 0
 
     def _begin_fetch(self, now: float, name: bytes, first: int) -> list[Effect[Chunk]]:
         # Ctrl-C may have interrupted the cleanup of the previous transfer.

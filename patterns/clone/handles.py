@@ -15,11 +15,13 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, Final, Generic
 
 import zmq
 
+from zmesh.base.process.locks import call_locked_within
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.binary_star import BinaryStarMachine, status_sockets
@@ -162,19 +164,15 @@ class CloneClient(_CloneClient[Value], PollableHandle[bool]):
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
         until = self._driver.deadline_after(timeout_s)
         left_s = max(until - time.monotonic(), 0.0)
-        try:
-            if not self._driver.caller_lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
+        timeout_s = min(left_s, threading.TIMEOUT_MAX)
+        return call_locked_within(self._driver.caller_lock, timeout_s, partial(self._wait_for_change, until))
+
+    def _wait_for_change(self, until: float) -> Changed[Value] | None:
+        # Several changed keys cause only one wakeup, so check for unread changes before waiting.
+        while not self._machine.changed:
+            if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                 return None
-            # Several changed keys cause only one wakeup, so check for unread changes before waiting.
-            while not self._machine.changed:
-                if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
-                    return None
-            return self._take_changed()
-        finally:
-            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
-                self._driver.caller_lock.release()
-            except RuntimeError:  # Another thread has the lock.
-                pass
+        return self._take_changed()
 
     def _catch_up(self) -> None:
         """Apply all updates that have arrived. If some were lost, wait for the snapshot that replaces them."""

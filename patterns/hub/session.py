@@ -208,9 +208,12 @@ class HubSession:
         received, read_bytes = _COUNTERS.unpack(counters)
         if not 0 <= received - self._confirmed <= len(self.unconfirmed) or read_bytes > self._sent_bytes:
             return False
-        removals = map(deque.popleft, repeat(self.unconfirmed, received - self._confirmed))
-        # No signal handler can run between the next two statements, or inside the second.
-        self._confirmed = received
-        deque(removals, maxlen=0)
+        sent = self._confirmed + len(self.unconfirmed)
+        try:
+            deque(map(deque.popleft, repeat(self.unconfirmed, received - self._confirmed)), maxlen=0)
+            self._confirmed = received
+        except BaseException:  # Ctrl-C may have come between the removal and its count.
+            self._confirmed = sent - len(self.unconfirmed)
+            raise
         self._limit_bytes = read_bytes + WINDOW_BYTES
         return True

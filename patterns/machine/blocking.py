@@ -25,10 +25,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from types import BuiltinFunctionType
-from typing import Concatenate, Final, Generic
+from typing import Concatenate, Final, Generic, cast
 
 import zmq
 
+from zmesh.base.process.interruptions import call_uninterrupted
 from zmesh.base.process.locks import call_locked
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow, drain_thread
@@ -91,7 +92,7 @@ class _IdleSockets:
         """
         if self._losses.is_in_use:
             self._losses.report(time.monotonic())
-        has_lock = self._lock.try_acquire()
+        has_lock = self._lock.acquire(False)
         if not has_lock:
             return
         try:
@@ -209,9 +210,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return
         self._is_closing = True
         self.stop()
-        if self.socket_lock.is_held_by_this_thread:
+        if self.socket_lock.is_held():
             # A signal handler has called this in the middle of another call, which must finish its step first.
-            threading.Thread(target=self.close, args=(farewell,), name="zmesh-patterns-close").start()
+            closer = threading.Thread(target=self.close, args=(farewell,), name="zmesh-patterns-close")
+            uninterrupted(closer.start)
             return
         self.socket_lock.call(self._close, farewell)
         uninterrupted(partial(drain_thread.remove, self._idle_sockets.drain))
@@ -264,8 +266,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._cancel_abandoned_calls()
         call_id = self._new_call_id()
         try:
-            self._pending_call_ids[call_id] = None
             try:
+                self._pending_call_ids[call_id] = None
                 self.perform(begin(self._now(), call_id, *arguments, **keywords))
             except ORDINARY_ERRORS:
                 raise
@@ -305,17 +307,34 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         lock = self.socket_lock
         # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
         can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if can_skip_reading and self._sockets and not (self.is_stopped or self._needs_repair or lock.must_notify):
+        is_ready = can_skip_reading and self._sockets and not (self.is_stopped or self._needs_repair)
+        if not is_ready or lock.must_notify or lock.is_held():
+            return lock.call(self._wait_for_item, timeout_s, take)
+        outcome = None
+        try:
             try:
-                # Another thread may have taken the item meanwhile.
-                if lock.try_acquire() and self._arrived and not lock.must_notify:
-                    return self._take_next(take)
-            finally:
-                try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+                if lock.acquire(False):
+                    # Another thread may have taken the item meanwhile.
+                    if self._arrived and not lock.must_notify:
+                        outcome = self._arrived.popleft()
+                        if take is not None and type(outcome) is DeliverItem:
+                            take(outcome.item)
                     lock.release()
-                except RuntimeError:  # Another thread has the lock.
-                    pass
-        return lock.call(self._wait_for_item, timeout_s, take)
+            except ORDINARY_ERRORS:
+                lock.release_if_held()
+                raise
+            except BaseException:
+                self._needs_repair = True
+                raise
+        except BaseException:
+            try:  # noqa: SIM105  # A further signal could interrupt a function before the release.
+                lock.release()
+            except RuntimeError:
+                pass
+            raise
+        if type(outcome) is DeliverItem:
+            return outcome.item
+        return lock.call(self._wait_for_item, timeout_s, take) if outcome is None else _item_or_raise(outcome)
 
     def _wait_for_item(self, timeout_s: float | None, take: Callable[[Item], object] | None) -> Item | None:
         if self._needs_repair or not self._sockets:
@@ -390,10 +409,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self.socket_lock.interrupt()
 
         work = partial(loop, until, lambda: is_interrupted or self.is_stopped)
-        if self.socket_lock.is_held_by_this_thread:
+        if self.socket_lock.is_held():
             work()  # Another thread would wait for the lock forever.
         else:
-            uninterrupted(work, hurry)
+            call_uninterrupted(work, hurry)
 
     def _is_idle(self) -> bool:
         now = self._now()
@@ -459,7 +478,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         lock = self.socket_lock
         # A signal handler cannot flush in the middle of another call.
-        if not lock.is_held_by_this_thread:
+        if not lock.is_held():
             # A thread that has taken the lock twice keeps it while it sleeps.
             lock.call(lock.call, flush)
 
@@ -474,63 +493,81 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         return self.socket_lock.call(call)
 
-    def act(
-        self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
-    ) -> None:
+    def act(self, step: Callable[[float, *Arguments], Iterable[Effect[Item]]], *arguments: *Arguments) -> None:
         """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         lock = self.socket_lock
-        try:
-            if not lock.try_acquire():
-                lock.acquire()
+        if lock.is_held():
             if self._needs_repair or not self._sockets:
                 self._prepare()
+            super().act(step, *arguments)
+            return
+        try:
             try:
-                self.perform(step(time.monotonic(), *arguments, **keywords))
+                if not lock.acquire(False):
+                    lock.wait_for_turn()
+                if self._needs_repair or not self._sockets:
+                    self._prepare()
+                self.perform(step(time.monotonic(), *arguments))
+                if lock.must_notify:
+                    lock.notify()
+                lock.release()
             except ORDINARY_ERRORS:
+                lock.release_if_held()
                 raise
             except BaseException:
                 self._needs_repair = True
                 raise
-            if lock.must_notify:
-                lock.notify()
-        finally:
-            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+        except BaseException:
+            try:  # noqa: SIM105  # A further signal could interrupt a function before the release.
                 lock.release()
-            except RuntimeError:  # Ctrl-C has ended the wait for the lock.
+            except RuntimeError:
                 pass
+            raise
 
-    def send(self, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames) -> None:
+    def send(  # noqa: C901  # Each helper function would slow every message.
+        self, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames
+    ) -> None:
         """Send a hub's message to ``peer``. This does the work of ``catch_up`` and ``act`` with fewer calls.
 
         ``accept(peer, body)`` is the state machine's method that takes the message. It returns the frames to send now,
         if any. perf/patterns.py measures this fast path.
         """
         lock = self.socket_lock
+        if lock.is_held() or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+            self.catch_up()
+            self.act(_send_accepted, socket, accept, peer, body)
+            return
+        frames: Frames = ()
         try:
-            if not lock.try_acquire():
-                lock.acquire()
-            if self._needs_repair or not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
-                self.locked(self._advance_machine)
             try:
-                frames = accept(peer, body)
-                if frames:
-                    try:
+                try:
+                    if not lock.acquire(False):
+                        lock.wait_for_turn()
+                    if self._needs_repair or not self._sockets:
+                        self.locked(self._advance_machine)
+                    frames = accept(peer, body)
+                    if frames:
                         self._sockets[socket].send(frames)
-                    except zmq.ZMQError:
-                        # Nothing was sent. The general path tries again, and handles the failure.
-                        self.perform([SendMessage(socket, frames)])
+                except zmq.ZMQError:
+                    if not frames:
+                        raise
+                    # Nothing was sent. The general path tries again, and handles the failure.
+                    self.perform([SendMessage(socket, frames)])
+                if lock.must_notify:
+                    lock.notify()
+                lock.release()
             except ORDINARY_ERRORS:
+                lock.release_if_held()
                 raise
             except BaseException:
                 self._needs_repair = True
                 raise
-            if lock.must_notify:
-                lock.notify()
-        finally:
-            try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
+        except BaseException:
+            try:  # noqa: SIM105  # A further signal could interrupt a function before the release.
                 lock.release()
-            except RuntimeError:  # Ctrl-C has ended the wait for the lock.
+            except RuntimeError:
                 pass
+            raise
 
     def catch_up(self) -> None:
         """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
@@ -584,7 +621,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         lock = self.socket_lock
         # The periodic check also lets Python handle Ctrl-C on Windows, where no signal interrupts a poll.
         wake_at = min(wake_at, self._sampled_at + SAMPLE_INTERVAL_S)
-        if not lock.has_leader:
+        if lock.leader is None:
             self._polls_until = wake_at
         for descriptor in lock.sleep(self._name_by_descriptor, max(wake_at - now, 0.0), is_done, self._has_work):
             if self._needs_repair:  # Another thread was interrupted meanwhile.
@@ -627,17 +664,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         This does the work of ``_receive`` with fewer calls. perf/patterns.py measures this fast path.
         """
-        receive = self._machine.receive
-        name = source.name
-        now = time.monotonic()
         try:
-            for _ in range(1, self._machine.read_ahead):
-                message = source.receive(NOBLOCK)
-                effects = receive(now, name, message)
-                if effects:
-                    self.perform(effects)
-                if len(message[-1]) > MAX_READ_AHEAD_BYTES:
-                    return
+            # The loop has a frame of its own, because Python 3.14 leaves its last jump out of a ``try`` block.
+            self._pass_small_messages(source)
         except zmq.Again:
             self._more_to_read.clear()
         except (MessageTooLarge, BacklogOverflow) as error:
@@ -647,6 +676,18 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         except BaseException:
             self._needs_repair = True
             raise
+
+    def _pass_small_messages(self, source: PatternSocket) -> None:
+        receive = self._machine.receive
+        name = source.name
+        now = time.monotonic()
+        for _ in range(1, self._machine.read_ahead):
+            message = source.receive(NOBLOCK)
+            effects = receive(now, name, message)
+            if effects:
+                self.perform(effects)
+            if len(message[-1]) > MAX_READ_AHEAD_BYTES:
+                return
 
     def _read_all_sockets(self) -> bool:
         """Receive a batch from each socket that has messages. After a False result, it is safe to sleep."""
@@ -699,11 +740,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _wakeup_descriptor(self) -> int:
         if self._wakeup is None:
-            wakeup = WakeupDescriptor()
-            weakref.finalize(self, wakeup.close)
-            self.socket_lock.call_before_release(self._update_wakeup)
-            self._wakeup = wakeup
-        return self._wakeup.fileno()
+            uninterrupted(self._create_wakeup)
+        return cast("WakeupDescriptor", self._wakeup).fileno()
+
+    def _create_wakeup(self) -> None:
+        self._wakeup = WakeupDescriptor()
+        weakref.finalize(self, self._wakeup.close)
+        self.socket_lock.call_before_release(self._update_wakeup)
 
     def _update_wakeup(self) -> None:
         """Make the descriptor of ``fileno`` readable if there is work now, or else as soon as there is some."""
@@ -758,6 +801,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._outcome_by_call_id[outcome.call_id] = outcome
         else:
             self._arrived.append(outcome)
+
+
+def _send_accepted(
+    now: float, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames
+) -> list[SendMessage]:
+    frames = accept(peer, body)
+    return [SendMessage(socket, frames)] if frames else []
 
 
 def _item_or_raise(outcome: DeliverItem[Item] | ReportError) -> Item:

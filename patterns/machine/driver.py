@@ -10,7 +10,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Concatenate, Final, Generic, ParamSpec
+from typing import Any, Final, Generic, ParamSpec
 
 import zmq
 
@@ -186,13 +186,13 @@ class Driver(ABC, Generic[Item]):
         # A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
         return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(address))
 
-    def act(
-        self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
+    def act[*Arguments](
+        self, step: Callable[[float, *Arguments], Iterable[Effect[Item]]], *arguments: *Arguments
     ) -> None:
         """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         self._check_open()
         try:
-            self.perform(step(self._now(), *arguments, **keywords))
+            self.perform(step(self._now(), *arguments))
         except ORDINARY_ERRORS:
             raise
         except BaseException:

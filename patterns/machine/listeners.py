@@ -15,6 +15,7 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.bounded import BoundedTable
+from zmesh.base.process.locks import call_locked
 from zmesh.base.system import HAS_UNIX_SOCKETS, lock_file, open_descriptors, register_at_fork, unlock_file
 from zmesh.base.system.borrowed_sockets import duplicate_socket
 from zmesh.errors import AddressInUse, ConfigurationError
@@ -34,7 +35,7 @@ MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 # the background. The keys come from ``_identity``.
 _own_files: Final[BoundedTable[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = BoundedTable(MAX_OWN_FILES)
 # This lock guards changes of ``_own_files`` and ``_authenticating``.
-_lock = threading.Lock()
+_lock = threading.RLock()
 
 
 @contextlib.contextmanager
@@ -60,8 +61,8 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
         # Some shared file systems have no permissions.
         with contextlib.suppress(OSError):
             os.chmod(path, 0o600)
-        with _lock, contextlib.suppress(OSError):
-            _own_files.put(_identity(os.stat(path)), weakref.ref(listener))
+        with contextlib.suppress(OSError):
+            call_locked(_lock, _own_files.put, _identity(os.stat(path)), weakref.ref(listener))
 
 
 def _identity(status: os.stat_result) -> tuple[int, int, int]:
@@ -130,8 +131,8 @@ _authenticating: Final[weakref.WeakKeyDictionary[zmq.Socket[Any], list[str]]] = 
 def register_listener(listener: zmq.Socket[Any]) -> None:
     """Record a socket's newly bound endpoint for ``disconnect_clients``, if the socket authenticates its clients."""
     if listener.get(zmq.MECHANISM) != zmq.NULL:
-        with _lock:
-            _authenticating.setdefault(listener, []).append(listener.get_string(zmq.LAST_ENDPOINT))
+        endpoints = call_locked(_lock, lambda: _authenticating.setdefault(listener, []))
+        endpoints.append(listener.get_string(zmq.LAST_ENDPOINT))
 
 
 def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) -> None:
@@ -140,8 +141,7 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
     ZeroMQ does not reveal which connection belongs to which client, so every client at those addresses is disconnected.
     All ipc clients are disconnected too. The clients then reconnect and are authenticated again.
     """
-    with _lock:
-        listeners = list(_authenticating.items())
+    listeners = call_locked(_lock, lambda: list(_authenticating.items()))
     endpoint_lists = [
         bound_at for listener, bound_at in listeners if listener.context is context and not listener.closed
     ]
@@ -181,7 +181,7 @@ def _host(address: str) -> str:
 def _forget_after_fork() -> None:
     """Forget the parent's sockets, which appear closed in the child although they still listen in the parent."""
     global _lock  # Another thread may have held the lock during the fork.
-    _lock = threading.Lock()
+    _lock = threading.RLock()
     _own_files.clear()
     _authenticating.clear()
 

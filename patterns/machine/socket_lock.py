@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, TypeVar, TypeVarTuple
 
-from zmesh.base.process.locks import call_locked
+from zmesh.base.process.locks import call_locked, release_if_held
 from zmesh.base.system import register_at_fork, wait_readable
 from zmesh.patterns.machine.interruptions import suppress_system_errors, uninterrupted
 
@@ -31,7 +31,7 @@ class SocketLock:
     are edge-triggered, even a send can consume the signal of a message that has arrived. So each release of the lock
     tests the sleepers' conditions, and wakes those that have something to do.
 
-    The lock is no context manager, because Ctrl-C can end a Python ``__exit__`` method before its first statement.
+    The lock is no context manager: ``call`` follows the rules of ``zmesh.base.process.locks`` to survive Ctrl-C.
     """
 
     def __init__(self) -> None:
@@ -39,13 +39,15 @@ class SocketLock:
         # A thread holds the turnstile while it waits for the lock, so the thread that gives way cannot overtake it.
         self._turnstile = threading.RLock()
         self._waiting_threads: set[int] = set()
-        # This is the id of the thread that is inside ``call``. It is 0 if no thread is.
-        self._owner = 0
-        self._nesting_depth = 0
+        # The thread that holds the lock is inside ``call``.
+        self._is_in_call = False
+        # That call is nested in another use of the lock, which must not be released.
+        self._is_nested = False
         # This becomes true when a thread first gives way to another, and stays true.
         self.is_shared = False
 
-        self.has_leader = False
+        # This identifies the leader's sleep. It is None if there is no leader.
+        self.leader: object | None = None
         # The leader must wake up once either condition is true. This is None after it has been woken.
         self._leader_conditions: tuple[Condition, Condition] | None = None
         # Each follower blocks on a lock of its own. Its condition is None after it has been woken.
@@ -57,7 +59,8 @@ class SocketLock:
         self._before_release: weakref.WeakMethod[Callable[[], None]] | None = None
 
         # A fast path may use these directly, in the way that ``call`` does, if it never sleeps or gives way.
-        self.try_acquire = partial(self._lock.acquire, False)
+        self.is_held: Callable[[], bool] = self._lock._is_owned  # type: ignore[attr-defined]  # by the current thread
+        self.acquire = self._lock.acquire
         self.release = self._lock.release
         self.must_notify = False
 
@@ -65,60 +68,76 @@ class SocketLock:
 
     def call(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
         """Call ``function`` while holding the lock. No exception of a signal handler can leave the lock held."""
-        thread = threading.get_ident()
-        outer_depth = self._nesting_depth if self._owner == thread else 0
-        try:
-            if not self.try_acquire():
-                self.acquire()
-            self._owner = thread
-            self._nesting_depth = outer_depth + 1
-            return function(*arguments)
-        finally:
+        if self.is_held():
+            was_nested = self._is_nested
             try:
-                if self._owner == thread:
-                    self._nesting_depth = outer_depth
-                    if not outer_depth:
-                        self._owner = 0
-                    if self.must_notify:
-                        self.notify()
+                self._is_nested = True
+                return function(*arguments)
             finally:
-                try:  # noqa: SIM105  # Ctrl-C could interrupt ``suppress``.
-                    self.release()
-                except RuntimeError:  # Ctrl-C has ended the wait for the lock.
-                    pass
+                # If Ctrl-C prevents this, the outermost call only keeps the lock until it ends.
+                self._is_nested = was_nested
+        try:
+            try:
+                if not self.acquire(False):
+                    self.wait_for_turn()
+                self._is_in_call = True
+                self._is_nested = False
+                result = function(*arguments)
+                self._is_in_call = False
+                if self.must_notify:
+                    self.notify()
+                self.release()
+            except BaseException:
+                self._end_failed_call()
+                raise
+        except BaseException:
+            try:  # noqa: SIM105  # A further signal could interrupt a function before the release.
+                self.release()
+            except RuntimeError:
+                pass
+            raise
+        return result
 
-    def acquire(self) -> None:
+    def _end_failed_call(self) -> None:
+        if self.is_held():
+            self._is_in_call = False
+            if self.must_notify:
+                self.notify()
+            self.release()
+
+    def release_if_held(self) -> None:
+        release_if_held(self._lock)
+
+    def wait_for_turn(self) -> None:
         """Ask the thread that holds the lock to give way, and wait for the lock."""
         thread = threading.get_ident()
         try:
             self._waiting_threads.add(thread)
-            call_locked(self._turnstile, self._lock.acquire)
-        finally:
+            call_locked(self._turnstile, self.acquire)
             self._waiting_threads.discard(thread)
+        except BaseException:
+            self._waiting_threads.discard(thread)
+            raise
 
     def give_way(self) -> None:
         """Let a waiting thread have its turn. This does nothing inside a nested ``call``."""
-        if self._waiting_threads and self._nesting_depth == 1:
+        if self._waiting_threads and not self._is_nested:
             self.is_shared = True
-            thread = self._owner
             self.notify()
-            self._owner = self._nesting_depth = 0
+            self._is_in_call = False
             self.release()
-            self.acquire()
-            self._owner = thread
-            self._nesting_depth = 1
-
-    @property
-    def is_held_by_this_thread(self) -> bool:
-        return bool(self._lock._is_owned())  # type: ignore[attr-defined]  # ``threading.Condition`` relies on it too.
+            self.wait_for_turn()
+            self._is_in_call = True
+            self._is_nested = False
 
     @property
     def has_sleepers(self) -> bool:
-        return self.has_leader or bool(self._followers)
+        return self.leader is not None or bool(self._followers)
 
     @property
     def is_used_by_another_thread(self) -> bool:
-        return self._owner not in (0, threading.get_ident()) or self.has_sleepers or bool(self._waiting_threads)
+        is_in_other_call = self._is_in_call and self._lock.locked() and not self.is_held()
+        return is_in_other_call or self.has_sleepers or bool(self._waiting_threads)
 
     # -- sleeping and waking -------------------------------------------------------------------------------------------
 
@@ -132,67 +151,76 @@ class SocketLock:
 
         Inside a nested ``call``, the thread keeps the lock, and nothing ends its sleep early.
         """
-        if self._nesting_depth > 1:
+        if self._is_nested:
             return wait_readable(descriptors, timeout_s)
-        if self.has_leader:
+        if self.leader is not None:
             self._follow(timeout_s, is_done)
             return ()
-        thread = self._owner
-        interrupter = None
+        # If the process has no descriptors left, other threads have to wait for the timeout.
         try:
-            self.has_leader = self.must_notify = True
-            # If the process has no descriptors left, other threads have to wait for the timeout.
-            try:
-                interrupter = _idle_interrupters.pop()
-            except IndexError:
-                interrupter = _Interrupter.create()
+            interrupter: _Interrupter | None = _idle_interrupters.pop()
+        except IndexError:
+            interrupter = _Interrupter.create()
+        descriptors = tuple(descriptors) if interrupter is None else (*descriptors, interrupter.descriptor)
+        conditions = (is_done, has_work)
+        try:
+            self.leader = conditions
+            self.must_notify = True
             self._interrupter = interrupter
-            descriptors = tuple(descriptors) if interrupter is None else (*descriptors, interrupter.descriptor)
             if self._followers:
                 self._wake_followers()
-            self._leader_conditions = (is_done, has_work)
-            self._owner = self._nesting_depth = 0
+            self._leader_conditions = conditions
+            self._is_in_call = False
             self.release()
             readable = wait_readable(descriptors, 0.0 if self._is_interrupted else timeout_s)
             if interrupter is not None and interrupter.descriptor in readable:
                 interrupter.clear()
-        finally:
             self._leader_conditions = self._interrupter = None
             self._is_interrupted = False
-            try:
-                if interrupter is not None:
-                    # A late ``set`` only ends the next borrower's sleep early.
-                    _idle_interrupters.append(interrupter)
-                self._reacquire(thread)
-            finally:
-                self.has_leader = False
-                if self._is_closed:
-                    _close_idle_interrupters()
+            self._reacquire()
+            self.leader = None
+        except BaseException:
+            if self.leader is conditions:
+                self._leader_conditions = self._interrupter = None
+                self.leader = None
+            self._reacquire_if_released()
+            raise
+        finally:
+            if interrupter is not None:
+                # A late ``set`` only ends the next borrower's sleep early.
+                _idle_interrupters.append(interrupter)
+            if self._is_closed:
+                _close_idle_interrupters()
         return readable
 
     def _follow(self, timeout_s: float, is_done: Condition) -> None:
-        thread = self._owner
         blocker = threading.Lock()
         blocker.acquire()
         try:
             self._followers[blocker] = is_done
             self.notify()
-            self._owner = self._nesting_depth = 0
+            self._is_in_call = False
             self.release()
             blocker.acquire(timeout=timeout_s)
-        finally:
-            try:
-                self._reacquire(thread)
-            finally:
-                self._followers.pop(blocker, None)
+            self._reacquire()
+            del self._followers[blocker]
+        except BaseException:
+            # The entry is removed without the lock, which a further signal could prevent. A waker may then restore it.
+            self._followers.pop(blocker, None)
+            self._reacquire_if_released()
+            self._followers.pop(blocker, None)
+            raise
 
-    def _reacquire(self, thread: int) -> None:
-        if self._owner == thread:  # Ctrl-C came before the lock was released.
-            return
-        if not self.try_acquire():
-            self.acquire()
-        self._owner = thread
-        self._nesting_depth = 1
+    def _reacquire_if_released(self) -> None:
+        """Take the lock after an interrupted sleep, so that the end of the call wakes a follower to take over."""
+        if not self.is_held():
+            self._reacquire()
+
+    def _reacquire(self) -> None:
+        if not self.acquire(False):
+            self.wait_for_turn()
+        self._is_in_call = True
+        self._is_nested = False
 
     def interrupt(self) -> None:
         """End the leader's current or next sleep. Any thread or signal handler may call this, without the lock."""
@@ -223,12 +251,12 @@ class SocketLock:
                 self.interrupt()
         if self._followers:
             self._wake_followers()
-        elif not self.has_leader and callback is None:
+        elif self.leader is None and callback is None:
             self.must_notify = False
 
     def _wake_followers(self) -> None:
         """Wake the followers that are done, and one that can take over if there is no leader."""
-        needs_leader = not self.has_leader
+        needs_leader = self.leader is None
         for blocker, is_done in self._followers.copy().items():
             if is_done is None:
                 needs_leader = False

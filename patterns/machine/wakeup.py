@@ -33,7 +33,11 @@ class WakeupDescriptor:
         self._lock = threading.RLock()
         # The thread waits for these descriptors, until this deadline.
         self._watched: tuple[tuple[int, ...], float] = _NOTHING_WATCHED
+        # An interruption can come between a system call and its record. So ``_announced`` and ``_is_set`` are set
+        # only after the byte was sent, and ``_may_be_set`` before.
+        self._announced: tuple[tuple[int, ...], float] | None = None
         self._is_set = False
+        self._may_be_set = False
         self._is_closed = False
         self._polling_lock = threading.RLock()  # The thread holds this for as long as it uses the descriptors.
         self._thread = threading.Thread(target=self._run_locked, name="zmesh-patterns-wakeup", daemon=True)
@@ -48,8 +52,10 @@ class WakeupDescriptor:
 
     def _set(self) -> None:
         with suppress_system_errors():
+            self._announced = None
             self._watched = _NOTHING_WATCHED
             if not self._is_set:
+                self._may_be_set = True
                 self._thread_end.send(b"\0")
                 self._is_set = True
 
@@ -59,12 +65,16 @@ class WakeupDescriptor:
 
     def _clear_until(self, descriptors: tuple[int, ...], deadline: float) -> None:
         with suppress_system_errors():
-            if self._watched != (descriptors, deadline):
-                self._watched = (descriptors, deadline)
+            watched = (descriptors, deadline)
+            if self._announced != watched:
+                self._announced = None
+                self._watched = watched
                 self._user_end.send(b"\0")
-            if self._is_set:
+                self._announced = watched
+            if self._may_be_set:
                 self._is_set = False
                 self._user_end.recv(_DRAIN_BYTES)
+                self._may_be_set = False
 
     def close(self) -> None:
         self._is_closed = True
@@ -73,8 +83,7 @@ class WakeupDescriptor:
         # The garbage collector may call ``close`` on any thread. ``join`` would fail on the polling thread, and would
         # register a thread that ``threading`` does not know.
         if self._thread.is_alive():
-            with self._polling_lock:
-                pass
+            call_locked(self._polling_lock, lambda: None)
         self._user_end.close()
         self._thread_end.close()
 

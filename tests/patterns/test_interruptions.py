@@ -6,6 +6,8 @@ import asyncio
 import gc
 import itertools
 import logging
+import math
+import select
 import signal
 import socket
 import sys
@@ -13,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -27,19 +29,23 @@ from tests.patterns.interruptions import CtrlC, at_each_point, is_in_pyzmq_trace
 from tests.patterns.peers import endpoint_of, free_endpoint_of_four, on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S
 from zmesh import patterns
+from zmesh.base.process.locks import call_locked
 from zmesh.patterns import PeerMessage, UsageError
 from zmesh.patterns.clone.client_machine import CloneClientMachine
 from zmesh.patterns.clone.messages import Update
 from zmesh.patterns.machine.asynchronous import AsyncDriver
+from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Interruption, PatternMachine, ReportError
 from zmesh.patterns.machine.sockets import SocketConfig
+from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
 # An interruption can drop the last reference to a socket pair that was about to be used.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
 
 EAGER = {zmq.RECONNECT_IVL: 1, zmq.RECONNECT_IVL_MAX: 0, zmq.LINGER: 0}
 PATIENT = {"timeout_s": PATIENCE_S, "options": EAGER}
+RESEND_S = 0.02
 BRISK = patterns.Pulse(0.01, PATIENCE_S)
 
 
@@ -190,7 +196,7 @@ def test_pipeline_works_after_an_interruption(scene: Scene) -> None:
 
     def run() -> None:
         tasks = [scene.message(), scene.message()]
-        assert sorted(pipeline.results(tasks)) == sorted(zip(tasks, tasks, strict=True))
+        assert sorted(pipeline.results(iter(tasks))) == sorted(zip(tasks, tasks, strict=True))
 
     scene.sweep(pipeline, run)
 
@@ -208,12 +214,18 @@ def sweep_server(
 
     def exchange() -> None:
         asked = []
+        resend_at = 0.0
 
         def attempt() -> bool:
-            asked.append(scene.message())
-            client.send_multipart([*request, *asked[-1]])
+            nonlocal resend_at
+            # Requests must not pile up while earlier ones are still being answered.
+            if time.monotonic() >= resend_at:
+                asked.append(scene.message())
+                client.send_multipart([*request, *asked[-1]])
+                resend_at = time.monotonic() + RESEND_S
             serve()
             while client.poll(1):
+                resend_at = time.monotonic() + RESEND_S
                 frames = client.recv_multipart()
                 assert frames[: len(reply)] == reply
                 assert is_whole(frames[len(reply) :])
@@ -431,6 +443,64 @@ async def test_async_driver_gets_only_whole_messages(scene: Scene) -> None:
 
 
 # -- locks, closing and real signals -----------------------------------------------------------------------------------
+
+
+def refuse(*arguments: object) -> Any:
+    raise UsageError("refused")
+
+
+DRIVER_CALLS: dict[str, Callable[[BlockingDriver[Frames]], object]] = {
+    "act": lambda driver: driver.act(lambda now: ()),
+    "failing act": lambda driver: driver.act(refuse),
+    "nested act": lambda driver: driver.act(lambda now: driver.act(lambda now: ()) or ()),
+    "send": lambda driver: driver.send("in", lambda peer, body: (), "", ()),
+    "failing send": lambda driver: driver.send("in", refuse, "", ()),
+    "next": lambda driver: driver.act(lambda now: [DeliverItem([b"x"])]) or driver.next(0),
+    "failing next": lambda driver: driver.act(lambda now: [DeliverItem([b"x"])]) or driver.next(0, refuse),
+    "failing ask": lambda driver: driver.ask(refuse),
+    "failing call": lambda driver: driver.locked(driver.locked, refuse),
+    "sleep": lambda driver: driver.next(0.001),
+}
+
+
+@pytest.mark.parametrize("name", DRIVER_CALLS)
+def test_driver_is_left_without_a_lock_or_a_sleeper(scene: Scene, name: str) -> None:
+    driver = scene.open(closing(BlockingDriver(Inbox(), {"in": SocketConfig(zmq.PULL, bind=[ANYWHERE])})))
+
+    def call() -> None:
+        with suppress(UsageError):
+            DRIVER_CALLS[name](driver)
+
+    count = 0
+    for point in at_each_point(call):
+        count += 1
+        lock = driver.socket_lock
+        if lock.is_held():
+            lock.release()
+            pytest.fail(f"the lock is held after {point}")
+        assert not lock.is_used_by_another_thread, point
+        scene.threads.submit(call_locked, driver.request_lock, driver.locked, driver.catch_up).result(PATIENCE_S)
+        # The fast paths require that the driver has just looked for messages.
+        driver.wait_until(lambda: False, until=0.0)
+    assert count > 50
+
+
+def test_descriptor_is_readable_only_while_there_is_work_after_an_interruption() -> None:
+    wakeup = WakeupDescriptor()
+
+    def is_readable(timeout_s: float) -> bool:
+        return bool(select.select([wakeup], [], [], timeout_s)[0])
+
+    def use() -> None:
+        wakeup.set()
+        wakeup.clear_until((), math.inf)
+        wakeup.clear_until((), 0.0)
+
+    with closing(wakeup):
+        for point in at_each_point(use):
+            wakeup.clear_until((), 0.0)
+            assert is_readable(PATIENCE_S), point
+            repeat_until(lambda: wakeup.clear_until((), math.inf) or not is_readable(0))
 
 
 def test_interruption_leaves_no_lock_held_while_another_thread_waits(scene: Scene) -> None:

@@ -71,7 +71,7 @@ class Scene:
         """Start a call on another thread, and return once some thread polls the sockets."""
         future = self.threads.submit(call, *arguments)
         until = time.monotonic() + PATIENCE_S
-        while not self._lock.has_leader:
+        while self._lock.leader is None:
             assert time.monotonic() < until
             time.sleep(0)
         return future

@@ -21,6 +21,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.process.locks import call_locked
 from zmesh.base.system import register_at_fork
 from zmesh.errors import MessageTooLarge
 from zmesh.patterns.machine.frames import NOBLOCK
@@ -150,23 +151,27 @@ class DrainThread:
         return any(thread.ident == ident and thread.name == THREAD_NAME for thread in threading.enumerate())
 
     def add(self, drain: Callable[[], None]) -> None:
-        with self._lock:
-            self._drains[drain] = None
-            if self._running is None:
-                stop = threading.Event()
-                thread = threading.Thread(target=self._run, args=(stop,), name=THREAD_NAME, daemon=True)
-                # Starting fails at interpreter exit, or at the thread limit. The next call tries again.
-                with suppress(RuntimeError):
-                    thread.start()
-                    self._running = (thread, stop)
+        call_locked(self._lock, self._add, drain)
+
+    def _add(self, drain: Callable[[], None]) -> None:
+        self._drains[drain] = None
+        if self._running is None:
+            stop = threading.Event()
+            thread = threading.Thread(target=self._run, args=(stop,), name=THREAD_NAME, daemon=True)
+            # Starting fails at interpreter exit, or at the thread limit. The next call tries again.
+            with suppress(RuntimeError):
+                thread.start()
+                self._running = (thread, stop)
 
     def remove(self, drain: Callable[[], None], *, waits: bool = True) -> None:
         """Unregister a function. If it was the last one, stop the thread, and join the thread if ``waits`` is true."""
-        with self._lock:
-            self._drains.pop(drain, None)
-            thread = None if self._drains else self._signal_stop()
+        thread = call_locked(self._lock, self._remove, drain)
         if thread is not None and waits:
             thread.join()
+
+    def _remove(self, drain: Callable[[], None]) -> threading.Thread | None:
+        self._drains.pop(drain, None)
+        return None if self._drains else self._signal_stop()
 
     def stop(self) -> None:
         thread = self._signal_stop()

@@ -15,6 +15,7 @@ from typing import Final
 import zmq
 
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.sockets import LINGER_MS
 
@@ -74,8 +75,8 @@ class LingerWatch:
 
     def finish(self) -> None:
         """Wait for the warning, if there is one. Call this after the socket's context has been terminated."""
-        self._has_ended.set()
         if self._thread is not None:
+            uninterrupted(self._has_ended.set)
             # The wait is limited, because a log handler may publish, and so wait for the caller's lock.
             self._thread.join(MAX_LOGGING_S)
 
