@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from typing import Final
+from weakref import WeakSet
 
 from zmesh.base.system import NO_SIGPIPE
 from zmesh.client.attachment import Search
@@ -35,11 +36,12 @@ class ConnectionPool:
     def __init__(self) -> None:
         self.is_closed = False
         self._idle: list[Connection] = []
-        self._busy: dict[Connection, None] = {}
+        # A busy connection belongs to its session. If Ctrl-C prevents its release, it closes when the session is freed.
+        self._all: WeakSet[Connection] = WeakSet()
 
     @property
     def is_attached(self) -> bool:
-        return any(connection.is_usable for connection in [*self._idle, *self._busy])
+        return any(connection.is_usable and connection.socket.fileno() >= 0 for connection in self._all)
 
     def take(self) -> Connection | None:
         """An idle connection, if there is one."""
@@ -52,7 +54,6 @@ class ConnectionPool:
                 disown_inherited()
             # A socket from before gevent's monkey patching would block all greenlets.
             elif connection.is_usable and type(connection.socket) is socket.socket:
-                self._busy[connection] = None
                 return connection
             connection.socket.close()
 
@@ -69,14 +70,13 @@ class ConnectionPool:
             connection: Connection | None = end.value
             if connection is not None:
                 connection.socket.settimeout(CHECK_S)
-                self._busy[connection] = None
+                self._all.add(connection)
             return connection
         finally:
             search.close()
         raise NotJoined(CLOSED)
 
     def release(self, connection: Connection, *, is_reusable: bool) -> None:
-        self._busy.pop(connection, None)
         if is_reusable and len(self._idle) < MAX_IDLE_CONNECTIONS:
             self._idle.append(connection)
         else:
@@ -89,7 +89,7 @@ class ConnectionPool:
         """Close the pool. Open calls raise ``NotJoined``, and their own threads then close their connections."""
         self.is_closed = True
         self._close_idle()
-        for connection in list(self._busy):
+        for connection in self._all:
             # In a forked child, shutting down an inherited socket would also end the parent's call.
             if connection.pid == os.getpid():
                 with suppress(OSError):

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from zmesh.base.process.interruptions import call_uninterrupted
 from zmesh.base.system import clock_with_sleep
 from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
 from zmesh.errors import LockLost, NetworkError, PeerLost, Refused, RequestTimeout, UsageError
@@ -119,8 +120,9 @@ class AttachedLock:
         self._name = settings.prefix.split("/")[1]
         # If the lock was lost because its renewal was refused, this is the reason.
         self._denial = ""
-        # This local lock is held from ``acquire`` to ``release``, so that the object cannot be entered twice.
-        self._in_use = threading.Lock()
+        # From ``acquire`` to ``release``, the lock's name maps to that use, so that the object cannot be entered twice.
+        # Unlike a thread's lock, it tells whether a call that Ctrl-C has interrupted had got its turn.
+        self._uses: dict[str, object] = {}
         # This is set from the grant until ``release``, even if the lock is lost in between.
         self._lease: _Lease | None = None
         # This function waits until the tracker has ended, for ``CHECK_S`` at most.
@@ -161,7 +163,24 @@ class AttachedLock:
     # -- acquiring -----------------------------------------------------------------------------------------------------
 
     async def acquire(self) -> None:
-        if not self._in_use.acquire(blocking=False):
+        use = object()
+        try:
+            await self._acquire(use)
+        except BaseException:
+            self._end_use(use)
+            raise
+
+    def _end_use(self, use: object) -> None:
+        """Stop the tracker, which cancels the lock's request, and make this object reusable. This is idempotent."""
+        if use is not None and self._uses.get(self._name) is use:
+            lease = self._lease
+            if lease is not None:
+                self._lease = None
+                lease.is_over = True
+            del self._uses[self._name]
+
+    async def _acquire(self, use: object) -> None:
+        if self._uses.setdefault(self._name, use) is not use:
             raise UsageError(IN_USE)
         settings = self._settings
         request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s, pid=os.getpid())
@@ -185,8 +204,7 @@ class AttachedLock:
             else:
                 self._wait_for_tracker = _start_task(tracker)
         except BaseException:
-            self._lease = None
-            self._in_use.release()
+            self._end_use(use)
             if stream is not None:
                 await stream.aclose()
             raise
@@ -246,6 +264,15 @@ class AttachedLock:
         lease = self._lease
         if lease is None:
             return True
+        use = self._uses.get(self._name)
+        try:
+            return await self._release(lease, use)
+        except BaseException:
+            self._end_use(use)
+            lease.is_over = True
+            raise
+
+    async def _release(self, lease: _Lease, use: object) -> bool:
         is_lost = self.is_lost
         self._lease = None
         is_unexpired = not is_lost and self.clock() < lease.ends_at
@@ -264,24 +291,18 @@ class AttachedLock:
             return is_unexpired
         finally:
             lease.is_over = True
-            self._in_use.release()
+            self._end_use(use)
 
 
 def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:
     """Run ``work`` in the background. Returns a function that waits for its end, at most for ``CHECK_S``."""
-    has_ended = threading.Event()
-
-    def run() -> None:
-        try:
-            run_blocking(work)
-        finally:
-            has_ended.set()
+    thread = threading.Thread(target=run_blocking, args=(work,), name="zmesh-lock", daemon=True)
 
     async def wait() -> None:
         # Blocking is safe here, because a blocking client runs its coroutines without an event loop.
-        has_ended.wait(CHECK_S)
+        thread.join(CHECK_S)
 
-    threading.Thread(target=run, name="zmesh-lock", daemon=True).start()
+    call_uninterrupted(thread.start)
     return wait
 
 

@@ -214,7 +214,7 @@ class BlockingClientTopics(ClientPublisher):
             self._bursts.start(topic, options, self._sender, max_message_bytes)
 
     async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
-        return burst.done.result()
+        return burst.wait()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
         return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach, self._bursts)
