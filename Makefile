@@ -25,7 +25,7 @@ help:
 	@echo 'make test-core the tests of the core, with the imports of functions and the gateway refused'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
-	@echo 'make test-newer     make test, on Python 3.15'
+	@echo 'make test-newer     make test and the tests of Ctrl-C, on Python 3.15'
 	@echo 'make test-macos     make test, under an emulation of macOS'
 	@echo 'make test-windows   install Wine, and test the Windows build of Python beside a Linux node; needs root'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
@@ -72,9 +72,15 @@ test-core: $(VENV)/.installed-dev
 test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
 	$(BIN)/python -m pytest -q tests/bindings
 
+# Each Python compiles `try` blocks and runs signal handlers in its own way.
+INTERRUPTION_TESTS := tests/base/process/test_locks.py $(addsuffix /test_interruptions.py,tests/base/process tests/client tests/patterns)
+
 .PHONY: test-newer
 test-newer: newer-python
 	@$(NEWER)/bin/python -m tests.runner.run quick $(TESTS)
+ifeq ($(TESTS),)
+	@$(NEWER)/bin/python -m tests.runner.run standard --part=real $(INTERRUPTION_TESTS)
+endif
 
 .PHONY: test-macos
 test-macos: $(VENV)/.installed-dev
