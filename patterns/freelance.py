@@ -31,7 +31,12 @@ from zmesh.patterns.machine.handler_queue import CLIENTS, HandlerQueue, next_in_
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, OWN_CLIENT, RequestHandler
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
-from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
+from zmesh.patterns.machine.multiplexing import (
+    AbandonedRequests,
+    MultiplexedRequest,
+    ServerConnection,
+    delayed_requests,
+)
 from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
@@ -44,6 +49,7 @@ from zmesh.patterns.machine.protocol import (
     StateTable,
     Unread,
 )
+from zmesh.patterns.machine.request_ids import FREELANCE_NUMBER_BYTES
 from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, setting
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
@@ -355,6 +361,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self._pulse = setting("pulse", pulse, Pulse())
         # Requests are keyed by their ids, and ordered by retry time.
         self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()
+        self._abandoned = AbandonedRequests()
         self._last_number = 0
         self._next_ping_at = 0.0
 
@@ -363,9 +370,14 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._last_number += 1
         # The server echoes this correlation id. Its prefix says that this client understands error replies.
-        request_id = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
+        request_id = ACCEPTS_ERRORS + self._last_number.to_bytes(FREELANCE_NUMBER_BYTES, "big")
+        reopenings = []
+        if self._abandoned.connections and self._requests:
+            request_id += self._abandoned.take_ids()
+        elif self._abandoned.connections:
+            reopenings = self._abandoned.withdraw(now)
         request = self._requests[request_id] = _OpenRequest(call_id, frames, self._max_attempts)
-        return self._begin_attempt(now, request_id, request)
+        return [*reopenings, *self._begin_attempt(now, request_id, request)]
 
     def _begin_attempt(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         self._requests.move_to_end(request_id)
@@ -432,8 +444,12 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     def cancel(self, now: float, call_id: int) -> list[Effect[list[bytes]]]:
         for request_id in [request_id for request_id, request in self._requests.items() if request.call_id == call_id]:
-            del self._requests[request_id]
+            self._abandon(request_id)
         return []
+
+    def _abandon(self, request_id: bytes) -> None:
+        connections = [server.connection for server in self._servers.values()]
+        self._abandoned.add(request_id, self._requests.pop(request_id), connections)
 
     # -- receiving replies ---------------------------------------------------------------------------------------------
 
@@ -512,6 +528,9 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 effects += self._begin_attempt(now, request_id, request)
             else:
                 effects += [self._give_up(request_id, request)]
+        if not self._requests:
+            # This comes first, so that the pings use the new connections.
+            return [*self._abandoned.withdraw(now), *effects]
         return effects
 
     def _is_worth_waiting(self, request: _OpenRequest) -> bool:
@@ -549,7 +568,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             self._requests.move_to_end(request_id)
 
     def _give_up(self, request_id: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
-        del self._requests[request_id]
+        self._abandon(request_id)
         if request.failure is not None:
             return request.failure
         reachability = f"{len(self.present())} of {len(self._servers)} servers are reachable"

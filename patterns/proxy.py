@@ -296,6 +296,7 @@ class RequestProxyMachine(PatternMachine[None]):
 
     def _enqueue(self, request: _WaitingRequest) -> None:
         """Queue a request behind others. If it does not fit, drop it, or those of a client that has more."""
+        self._dropped += self._overload.skip_abandoned(request, self._waiting)
         size_bytes = held_bytes(request.frames)
         while self._waiting:
             if len(self._waiting) >= self._max_waiting:

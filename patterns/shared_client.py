@@ -33,7 +33,12 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.generics import StaticGeneric
 from zmesh.patterns.machine.handles import AsyncHandle
 from zmesh.patterns.machine.interruptions import uninterrupted
-from zmesh.patterns.machine.multiplexing import MultiplexedRequest, ServerConnection, delayed_requests
+from zmesh.patterns.machine.multiplexing import (
+    AbandonedRequests,
+    MultiplexedRequest,
+    ServerConnection,
+    delayed_requests,
+)
 from zmesh.patterns.machine.protocol import (
     NO_CALL_ID,
     ConnectionHealth,
@@ -390,6 +395,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
         self._connection = ServerConnection(SERVER)
+        self._abandoned = AbandonedRequests()
         # This is the time of the first timeout since the server was last heard.
         self._first_timeout_at = -math.inf
         # This is the last time that a message arrived, a large message made progress, or the client reconnected.
@@ -403,11 +409,14 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._number = (self._number + 1) % COPY_FLAG
         number = self._number.to_bytes(4, "big")
-        request = self._requests[number] = MultiplexedRequest(call_id, (number, b"", *frames), self._max_attempts)
-        if self._connection.was_lost and len(self._requests) == 1:
+        reopenings = []
+        if self._abandoned.connections and self._requests:
+            number += self._abandoned.take_ids()
+        elif (self._abandoned.connections or self._connection.was_lost) and not self._requests:
             self._downloading_at = math.inf
-            return [self._connection.reopen(now, ()), *self._begin_attempt(now, number, request)]
-        return self._begin_attempt(now, number, request)
+            reopenings = self._abandoned.withdraw(now) or [self._connection.reopen(now, ())]
+        request = self._requests[number] = MultiplexedRequest(call_id, (number, b"", *frames), self._max_attempts)
+        return [*reopenings, *self._begin_attempt(now, number, request)]
 
     def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timing)
@@ -454,13 +463,15 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def cancel(self, now: float, call_id: int) -> list[Effect[list[bytes]]]:
         for number in [number for number, request in self._requests.items() if request.call_id == call_id]:
-            del self._requests[number]
+            self._abandoned.add(number, self._requests.pop(number), [self._connection])
         return []
 
     # -- timeouts ------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        return next((request.retry_at for request in self._requests.values()), None)
+        # A cancellation does not reopen the socket itself, because ``close`` would then discard unsent requests.
+        idle_deadline = 0.0 if self._abandoned.connections else None
+        return next((request.retry_at for request in self._requests.values()), idle_deadline)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         due = []
@@ -483,8 +494,11 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             if request.attempts_left:
                 effects += self._begin_attempt(now, number, request)
             else:
-                del self._requests[number]
+                self._abandoned.add(number, self._requests.pop(number), [self._connection])
                 effects.append(self._give_up(request))
+        if not self._requests:
+            self._downloading_at = math.inf
+            effects = [*self._abandoned.withdraw(now), *effects]
         return effects
 
     def _is_on_its_way(self, number: bytes, request: MultiplexedRequest) -> bool:

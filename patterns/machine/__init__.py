@@ -13,6 +13,7 @@ Users hold a ``Handle``, which wraps a driver.
     generics.py      type parameters that only type checkers see
     codec.py         converts users' buffers and values to and from frames
     handlers.py      users' request handlers, and error replies
+    request_ids.py   the id frame, with which a client also gives up earlier requests
     overload.py      request queues, which are fair and skip the clients that have given up
     handler_queue.py the requests of a server that runs its handler itself
     callers.py       the name of the authenticated client that has sent a message

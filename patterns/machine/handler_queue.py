@@ -71,9 +71,11 @@ class HandlerQueue(Generic[Request]):
         """Queue an admitted request for the handler."""
         if self._only is None and not self._policy.waiting_count:
             self._only = request
-        elif not self._all_waiting().append(request):
-            self.unanswered -= 1
-            return []
+        else:
+            waiting = self._all_waiting()
+            self._forget_removed(self._policy.skip_abandoned(request, waiting))
+            if not waiting.append(request):
+                self._forget_removed(1)
         if self._spare_placeholders:
             self._spare_placeholders -= 1
             return []

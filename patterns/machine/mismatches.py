@@ -10,8 +10,9 @@ import enum
 import re
 from typing import Final
 
-from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, is_own_client
 from zmesh.patterns.machine.protocol import Frames, SendMessage
+from zmesh.patterns.machine.request_ids import NUMBER_BYTES
 
 WRONG_PATTERN: Final = "WrongPattern"
 # These match the header and the first credit of Transfer's FETCH message (docs/spec/19-socket-patterns.md).
@@ -19,7 +20,6 @@ _FETCH_HEADER: Final = re.compile(rb"\x01.{4}\x00{4}.{4}", re.DOTALL)
 _FETCH_CREDIT: Final = re.compile(rb"\x00{7}[\x01-\x40].{8}", re.DOTALL)
 # This byte replaces the first one of a FETCH header, to make the header of an error.
 _TRANSFER_ERROR: Final = b"\x13"
-_REQUEST_NUMBER_BYTES: Final = 4
 
 
 class ClientProtocol(enum.Enum):
@@ -43,13 +43,13 @@ def protocol_of(frames: Frames) -> ClientProtocol | None:
         case [_, correlation_id, _, *_] if correlation_id.startswith(ACCEPTS_ERRORS):
             return ClientProtocol.FREELANCE
         case [routing_id, *request] if routing_id.startswith(ACCEPTS_ERRORS):
-            return _protocol_of_envelope(request)
+            return _protocol_of_envelope(routing_id, request)
         case [_, header, _, credit] if _FETCH_HEADER.fullmatch(header) and _FETCH_CREDIT.fullmatch(credit):
             return ClientProtocol.TRANSFER
     return None
 
 
-def _protocol_of_envelope(request: Frames) -> ClientProtocol | None:
+def _protocol_of_envelope(routing_id: bytes, request: Frames) -> ClientProtocol | None:
     """Tell Majordomo from Lazy Pirate by the frames that follow the routing id."""
     match request:
         # Versions 1 and 2 of Majordomo each have two header frames, followed by the service and the body.
@@ -58,7 +58,7 @@ def _protocol_of_envelope(request: Frames) -> ClientProtocol | None:
         # Lazy Pirate has an optional request number, an empty delimiter, and the body.
         case [b"", _, *_]:
             return ClientProtocol.LAZY_PIRATE
-        case [number, b"", _, *_] if len(number) == _REQUEST_NUMBER_BYTES:
+        case [number, b"", _, *_] if len(number) == NUMBER_BYTES or is_own_client(routing_id):
             return ClientProtocol.LAZY_PIRATE
     return None
 

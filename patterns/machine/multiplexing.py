@@ -10,12 +10,13 @@ with a transmission. It has a further one if the client reconnects or fails over
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 from zmesh.patterns.machine.attempts import AttemptTiming, ClientConnection
 from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket
+from zmesh.patterns.machine.request_ids import own_id
 
 # A transmission maps the name of each socket that was used to the send time, as in ``{"server": 12.5}``. It has several
 # entries if the request went to several servers at once.
@@ -24,6 +25,10 @@ Transmission = dict[str, float]
 # A reply suggests that a full send queue has room again. The client then sends this many deferred requests. With only
 # one per reply, each failed send would permanently reduce the number of requests in flight.
 DEFERRED_PER_REPLY: Final = 2
+# A request names this many that were given up. That keeps up with any load, and the id frame stays small.
+ABANDONED_IDS_PER_REQUEST: Final = 4
+# A client remembers this many for later requests, which is as many as a queue holds by default.
+MAX_ABANDONED_IDS: Final = 10_000
 
 
 class MultiplexedRequest:
@@ -127,6 +132,33 @@ class ServerConnection(ClientConnection):
         if sent_at is None:
             return False
         return sent_at >= self._opened_at and sent_at > self.health.ended_at
+
+
+class AbandonedRequests:
+    """Tells servers of the requests that a client has given up, so that their queues can skip them.
+
+    A client without pending requests calls ``withdraw``, which closes the connections. A busy client cannot do that,
+    and appends ``take_ids`` to its next request's id instead. ``connections`` is empty while there is nothing to tell.
+    """
+
+    def __init__(self) -> None:
+        self.connections: dict[ServerConnection, None] = {}
+        self._ids: deque[bytes] = deque(maxlen=MAX_ABANDONED_IDS)
+
+    def add(self, id_frame: bytes, request: MultiplexedRequest, connections: Iterable[ServerConnection]) -> None:
+        used = dict.fromkeys(connection for connection in connections if connection.was_sent_since_reopen(request))
+        if used:
+            self.connections |= used
+            self._ids.append(own_id(id_frame))
+
+    def take_ids(self) -> bytes:
+        return b"".join(self._ids.popleft() for _ in range(min(len(self._ids), ABANDONED_IDS_PER_REQUEST)))
+
+    def withdraw(self, now: float) -> list[ReopenSocket]:
+        abandoned = self.connections
+        self.connections = {}
+        self._ids.clear()
+        return [connection.reopen(now, ()) for connection in abandoned]
 
 
 def delayed_requests(

@@ -18,6 +18,7 @@ from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.handlers import is_own_client
 from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.protocol import Frames
+from zmesh.patterns.machine.request_ids import abandoned_ids, own_id
 from zmesh.patterns.machine.settings import options_of
 from zmesh.patterns.machine.sockets import Options
 
@@ -32,8 +33,8 @@ MISSED: Final = (
 SKIP_ADVICE: Final = "pass skip_disconnected=True"
 TIMEOUT_ADVICE: Final = "add capacity, or raise their timeout"
 SKIPPED: Final = (
-    "%(owner)s skipped %(count)d request(s), because their clients had disconnected. If the clients have timed out, "
-    "add capacity, or raise their timeout"
+    "%(owner)s skipped %(count)d request(s), because their clients had given up or disconnected. If they have timed "
+    "out, add capacity, or raise their timeout"
 )
 TOO_LARGE: Final = (
     "%(owner)s dropped %(count)d request(s)%(service)s, because the waiting requests took too much memory: add "
@@ -114,6 +115,15 @@ class OverloadPolicy:
         self._losses.add(SKIPPED, skipped)
         return skipped
 
+    def skip_abandoned(self, request: Addressed, queue: RequestQueue[Any]) -> int:
+        """Remove the earlier requests that a new one gives up, and return their number."""
+        client, *envelope = request.address
+        if not envelope or not is_own_client(client) or not self.options.skips(client):
+            return 0
+        skipped = sum(queue.remove_request(client, request_id) for request_id in abandoned_ids(envelope[0]))
+        self._losses.add(SKIPPED, skipped)
+        return skipped
+
     def reply_unsent(self, client: bytes, number: int) -> None:
         """Record that a reply could not be sent. ``number`` counts all of the machine's replies, including this one."""
         is_disconnected = client == self._last_disconnected
@@ -149,7 +159,8 @@ class RequestQueue(Generic[Request]):
 
     Skipping is not enough in a heavy overload. The next request is then always one whose client is just about to give
     up, so no reply arrives in time. A reply that has missed its client therefore gives the next turn to the client of
-    the newest request. That never happens twice in a row, so no request starves.
+    the newest request. That never happens twice in a row, so no request starves. Likewise, a client that gives up one
+    of many waiting requests has its newest one served next.
 
     zmesh's own clients may resend a request on the same connection. The copy replaces the request, if that still waits.
     """
@@ -157,13 +168,16 @@ class RequestQueue(Generic[Request]):
     def __init__(self, policy: OverloadPolicy) -> None:
         self.size_bytes = 0
         self._policy = policy
-        # The key is the return address if that identifies the request, or else a serial number. The oldest comes first.
+        # The key of an own client's request is the routing id and the request id. Any other has a serial number. The
+        # oldest request comes first.
         self._requests: OrderedDict[Hashable, Request] = OrderedDict()
         self._last_number = 0
         # These are the keys of each client's requests. With ``fair_queuing``, the first client has the next turn.
         self._keys_by_client: OrderedDict[bytes, deque[Hashable]] = OrderedDict()
         self._missed_replies_seen = policy.missed_replies
         self._has_preferred_newest = False
+        # These clients have given up a waiting request, and have others. Their next turn goes to the newest of those.
+        self._overloaded_clients: set[bytes] = set()
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -199,7 +213,11 @@ class RequestQueue(Generic[Request]):
         """Remove and return the request whose turn it is. The queue must not be empty."""
         client = self._next_client()
         self._keys_by_client.move_to_end(client)
-        return self._remove(self._keys_by_client[client][0])
+        keys = self._keys_by_client[client]
+        if client in self._overloaded_clients:
+            self._overloaded_clients.remove(client)
+            return self._remove(keys[-1])
+        return self._remove(keys[0])
 
     def remove_oldest_while(self, is_expired: Callable[[Request], bool]) -> int:
         """Remove the oldest request for as long as it has expired, and return how many were removed."""
@@ -215,10 +233,20 @@ class RequestQueue(Generic[Request]):
 
     def remove_client(self, client: bytes) -> int:
         """Remove all requests of a client, and return their number."""
+        self._overloaded_clients.discard(client)
         keys = self._keys_by_client.pop(client, ())
         for key in keys:
             self._forget(key)
         return len(keys)
+
+    def remove_request(self, client: bytes, request_id: bytes) -> bool:
+        """Remove a request that zmesh's own client has given up. Returns whether it was still waiting."""
+        if (client, request_id) not in self._requests:
+            return False
+        self._remove((client, request_id))
+        if client in self._keys_by_client:
+            self._overloaded_clients.add(client)
+        return True
 
     def make_room(self, client: bytes) -> bool:
         """Remove one request from a full queue, unless ``client`` has its share already. Returns whether it did.
@@ -257,8 +285,9 @@ class RequestQueue(Generic[Request]):
         return next(iter(self._requests.values()))
 
     def _key_for(self, request: Request) -> Hashable:
-        if is_own_client(request.address[0]):
-            return tuple(request.address)
+        client, *envelope = request.address
+        if is_own_client(client):
+            return client, own_id(envelope[0]) if envelope else b""
         self._last_number += 1
         return self._last_number
 
@@ -278,6 +307,7 @@ class RequestQueue(Generic[Request]):
         keys.remove(key)
         if not keys:
             del self._keys_by_client[request.address[0]]
+            self._overloaded_clients.discard(request.address[0])
         return request
 
     def _count(self, request: Request, change: int) -> None:

@@ -297,6 +297,7 @@ class WorkerQueueMachine(QueueMachine):
         if service.idle:
             # Nothing waits while a worker is idle.
             return [self._assign(now, service.next_worker(), request)]
+        self._requests_dropped += self._overload.skip_abandoned(request, service.waiting)
         while warning := self._overflow_warning(service):
             self._count_dropped(warning, service)
             if not service.waiting.make_room(address[0]):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import zmq
 
@@ -9,11 +11,13 @@ from tests.patterns.test_binary_star import server as binary_star
 from tests.patterns.test_binary_star import talk
 from zmesh.patterns import Limits, Pulse
 from zmesh.patterns.binary_star import BinaryStarMachine
-from zmesh.patterns.freelance import FreelanceServerMachine
+from zmesh.patterns.freelance import FreelanceClientMachine, FreelanceServerMachine
 from zmesh.patterns.machine.overload import OverloadOptions
+from zmesh.patterns.machine.protocol import DeliverItem, SendMessage
 from zmesh.patterns.majordomo import MajordomoBrokerMachine
 from zmesh.patterns.paranoid_pirate import CLIENTS, WORKERS, ParanoidPirateCodec, ParanoidPirateMachine, WorkerCommand
 from zmesh.patterns.proxy import SERVERS, RequestProxyMachine
+from zmesh.patterns.shared_client import SharedClientMachine
 
 PATIENT = Pulse(heartbeat_s=0.05, silence_s=600.0)
 IN_ORDER = OverloadOptions(fair_queuing=False)
@@ -257,6 +261,59 @@ def test_half_of_the_replies_arrive_however_many_clients_time_out(options, clien
             useful += waiting.pop(pool.current[0], None) is not None
             pool.work()
     assert useful >= 45  # of 100
+
+
+@pytest.mark.parametrize("callers", [12, 40, 400])
+@pytest.mark.parametrize("gives_up_by", ["timeout", "cancellation"])
+@pytest.mark.parametrize("kind", ["shared", "freelance"])
+def test_replies_arrive_however_many_callers_of_one_client_give_up(kind, gives_up_by, callers):
+    """Each caller gives up after 2.5 s and calls again, and the handler needs 0.3 s. A step is 10 ms."""
+    settings = {"timeout_s": 2.5, "tries": 1} if gives_up_by == "timeout" else {}
+    client = SharedClientMachine(**settings) if kind == "shared" else FreelanceClientMachine(["server"], **settings)
+    server = FreelanceServerMachine(None)
+    called_at: dict[int, float] = {}
+    replies = []
+
+    def perform(now: float, effects) -> None:
+        for effect in effects:
+            if isinstance(effect, SendMessage) and effect.socket == CLIENTS:
+                perform(now, client.receive(now, "server", effect.frames[1:]))
+            elif isinstance(effect, SendMessage):
+                sent = server.receive(now, CLIENTS, [OWN, *effect.frames])
+                perform(now, [each for each in sent if isinstance(each, SendMessage)])
+            else:
+                del called_at[effect.call_id]
+                replies.extend([effect.item] if isinstance(effect, DeliverItem) else [])
+
+    perform(0.0, client.start(0.0))
+    running = None
+    call_ids = itertools.count(1)
+    for step in range(3000):
+        now = step / 100
+        perform(now, client.handle_timeout(now))
+        for call_id in [call_id for call_id, at in called_at.items() if gives_up_by != "timeout" and at + 2.5 <= now]:
+            del called_at[call_id]
+            perform(now, client.cancel(now, call_id))
+        while len(called_at) < min(1 + callers * step // 250, callers):
+            call_id = next(call_ids)
+            called_at[call_id] = now
+            perform(now, client.request(now, call_id, [b"x"]))
+        if step % 30 == 0:
+            perform(now, server.reply(now, running, running.body) if running else [])
+            running = server.queue.take()
+    assert replies == [[b"x"]] * len(replies)
+    assert len(replies) >= 45  # of 100
+    assert server.queue.unanswered <= 2 * callers
+
+
+def test_a_request_gives_up_only_the_named_requests_of_its_own_client():
+    pool = Pool()
+    for client, number in [(OWN, b"0001"), (OWN, b"0002"), (OWN + b"other", b"0001"), (b"bare", b"0001")]:
+        pool.queue.receive(0.0, CLIENTS, [client, number, b"", client[:1] + number])
+    for client in (OWN, b"bare"):
+        pool.queue.receive(0.0, CLIENTS, [client, b"00030001", b"", client[:1] + b"0003"])
+    assert pool.queue.statistics().requests_dropped == 1
+    assert pool.order() == "z0003 z0001 b0001 z0002 b0003"
 
 
 def test_a_patient_client_is_served_although_every_other_reply_is_too_late():

@@ -51,7 +51,7 @@ def test_a_late_request_is_sent_again_on_a_new_connection_if_nothing_came() -> N
     assert client.handle_timeout(11.0) == [ReopenSocket(SERVER), second, first]
     assert client.receive(11.2, SERVER, second.frames) == [DeliverItem([b"2"], 2)]
     assert client.receive(11.3, SERVER, second.frames) == []
-    (failure,) = client.handle_timeout(12.0)  # the server is there, so the connection stays
+    _, failure = client.handle_timeout(12.0)  # Reopening lets a queue skip the request.
     assert isinstance(failure, ReportError)
     assert (failure.call_id, type(failure.error)) == (1, RequestTimeout)
     assert client.next_deadline() is None
@@ -61,6 +61,7 @@ def test_a_request_that_was_given_up_is_not_sent_again() -> None:
     client = SharedClientMachine(timeout_s=1.0)
     client.request(0.0, 1, [b"x"])
     client.cancel(0.5, 1)
+    assert client.handle_timeout(0.5) == [ReopenSocket(SERVER)]
     assert client.next_deadline() is None
     assert client.handle_timeout(1.0) == []
 

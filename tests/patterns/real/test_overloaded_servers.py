@@ -192,6 +192,37 @@ def test_a_blocking_server_skips_a_client_that_has_given_up_during_its_handler()
         assert server.dropped() > 0
 
 
+@pytest.mark.parametrize("kind", ["LazyPirate", "Shared", "Freelance"])
+@pytest.mark.parametrize("timeout_s", [0.3, 600.0], ids=["times out", "is cancelled"])
+@on_event_loop
+async def test_a_client_that_stays_open_withdraws_the_request_that_it_has_given_up(kind, timeout_s):
+    handled = []
+
+    async with patterns.AsyncFreelanceServer(ANY_PORT) as server:
+        endpoint = [server.endpoint()] if kind == "Freelance" else server.endpoint()
+        async with getattr(patterns, f"Async{kind}Client")(endpoint, timeout_s=timeout_s) as client:
+            asking = asyncio.create_task(client.request(b"given up"))
+            await until(lambda: server._machine.queue.unanswered, "the request has arrived")
+            if timeout_s < 1:
+                await asyncio.wait([asking])
+                assert isinstance(asking.exception(), RequestTimeout)
+            else:
+                await cancel_and_wait([asking])
+            await until(lambda: not server._machine.queue.unanswered, "the request is skipped")
+            serving = asyncio.create_task(server.serve(lambda frames: handled.extend(frames) or frames))
+            assert await client.request(b"next") == [b"next"]
+            await cancel_and_wait([serving])
+    assert set(handled) == {b"next"}
+
+
+def test_a_bare_server_gets_the_requests_that_a_shared_client_has_submitted_before_closing():
+    with raw_socket(zmq.ROUTER, bind=ANY_PORT) as server:
+        with patterns.SharedClient(endpoint_of(server)) as client:
+            for number in range(10):
+                client.submit(b"%d" % number)
+        assert [int(server.recv_multipart()[-1]) for _ in range(10)] == list(range(10))
+
+
 @on_event_loop
 async def test_a_burst_beyond_the_limit_is_counted_and_names_the_option(caplog):
     async with patterns.AsyncFreelanceServer(ANY_PORT, waiting=3) as server:
