@@ -185,3 +185,55 @@ def test_an_inherited_file_still_has_one_connection_at_a_time(tmp_path: Path) ->
     path.touch()
     done = subprocess.run([sys.executable, "-c", REOPENING, path], capture_output=True, text=True, check=True)
     assert done.stdout == "True\nTrue True\nFalse False\n"
+
+
+# No thread and no event loop refers to the connection here, so each child really frees it.
+FREEING = """
+import ctypes, gc, os, sys
+from pathlib import Path
+from zmesh.base.sqlite.files import connect
+from zmesh.patterns import MajordomoBroker, TitanicServer
+
+path = Path(sys.argv[2])
+if sys.argv[1] == "titanic":
+    broker = MajordomoBroker("tcp://127.0.0.1:*")
+    opened = TitanicServer(broker.endpoint(), path)
+else:
+    opened = connect(path)
+    opened.executescript("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; CREATE TABLE rows (value)")
+
+def files():
+    return {file: file.stat().st_size for file in path.parent.iterdir()}
+
+before = files()
+assert before[path.with_name(path.name + "-wal")]
+# The C function forks without Python's hooks, as uWSGI does.
+forks = [os.fork] if sys.argv[1] == "titanic" else [os.fork, ctypes.PyDLL(None).fork]
+for fork in forks:
+    for ending in ("exit", "close", "collect"):
+        if not fork():
+            if ending == "close":
+                opened.close()
+            if ending == "collect":
+                cycle = [opened]
+                cycle.append(cycle)
+                del opened, cycle
+                gc.collect()
+            sys.exit()
+        assert os.wait()[1] == 0, ending
+        assert files() == before, ending
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("kind", ["titanic", "journal", "encrypted-journal"])
+def test_a_child_never_closes_its_copy_of_a_connection(kind: str, tmp_path: Path) -> None:
+    keystore = founded(tmp_path)
+    if kind == "encrypted-journal":
+        pytest.importorskip("sqlcipher3")
+        keystore.encrypt()
+    directory = tmp_path / "lab/nodes/desk"
+    directory.mkdir(parents=True)
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FREEING, kind, directory / "stored.sqlite"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
