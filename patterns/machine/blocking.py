@@ -144,6 +144,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # ``stop`` ends the waits of ``next``, ``run`` and ``wait_until``. Only ``close`` also interrupts ``ask``.
         self.is_stopped = False
         self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
+        self._send_catches_up_at = 0.0  # Until this time, ``send`` need not do so again.
         self._create_process_state()
         uninterrupted(self._open)
 
@@ -533,8 +534,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if any. perf/patterns.py measures this fast path.
         """
         lock = self.socket_lock
-        if lock.is_held() or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+        if lock.is_held() or time.monotonic() >= self._send_catches_up_at:
             self.catch_up()
+            self._send_catches_up_at = self._caught_up_at + CATCH_UP_S
             self.act(_send_accepted, socket, accept, peer, body)
             return
         frames: Frames = ()
