@@ -30,6 +30,7 @@ from zmq.utils import z85
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import open_private
+from zmesh.base.system.restrictions import explaining_restrictions
 from zmesh.base.text_files import decode_text
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine.blocking import BlockingDriver
@@ -354,7 +355,12 @@ class _IronhouseDoor:
             ) from None
         self._is_stopped = False
         self._thread = threading.Thread(target=self._work, name="ironhouse-door", daemon=True)
-        self._thread.start()
+        with explaining_restrictions():
+            try:
+                self._thread.start()
+            except RuntimeError:
+                self._driver.close()
+                raise
 
     def _stop(self) -> None:
         self._is_stopped = True

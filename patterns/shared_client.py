@@ -24,6 +24,7 @@ from zmesh.base.process.interruptions import SIGNAL_CHECK_S
 from zmesh.base.process.locks import call_locked
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.base.public import exported_from
+from zmesh.base.system.restrictions import explaining_restrictions
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import COPY_FLAG, SERVER, client_socket, outcome_of
 from zmesh.patterns.machine.asynchronous import AsyncDriver
@@ -213,8 +214,9 @@ class SharedClient(StaticGeneric[Value]):
         # The thread must not refer to the client, or a forgotten client would never be collected.
         arguments = (self._driver, self._end, opened)
         self._thread = threading.Thread(target=_run, args=arguments, name="shared-client", daemon=True)
-        self._thread.start()
-        self._loop = opened.result()
+        with explaining_restrictions():
+            self._thread.start()
+            self._loop = opened.result()
         self._process_id = os.getpid()
         self._finalizer = weakref.finalize(self, _end_forgotten, self._loop, self._end, self._process_id)
         self._finalizer.atexit = False

@@ -38,6 +38,7 @@ from zmesh.base.incidents import Incident
 from zmesh.base.model import STORE_NODE
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.threads import in_thread
+from zmesh.base.system.restrictions import starting_process
 from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.options import join_beside_local_nodes, keystore_of
@@ -59,13 +60,16 @@ PROGRAM: Final = (
 # signals that are sent to the whole process group, because the parent node decides when they stop.
 LAUNCHER: Final = """
 import os, sys
-if os.fork():
-    os._exit(0)
-import signal
-for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-    signal.signal(number, signal.SIG_IGN)
-signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-pid = os.posix_spawn(sys.argv[1], sys.argv[1:], os.environ)
+try:
+    if os.fork():
+        os._exit(0)
+    import signal
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    pid = os.posix_spawn(sys.argv[1], sys.argv[1:], os.environ)
+except BlockingIOError:
+    sys.exit("zmesh-node: the limit of tasks (TasksMax) leaves no room for the process of the Raft replica")
 try:
     os.write(1, b"%d\\n" % pid)
     os.write(1, b"%d\\n" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
@@ -248,7 +252,8 @@ def _launch(channel: socket.socket) -> subprocess.Popen[bytes]:
     # Only the parent may report the service's state to systemd, which listens at ``NOTIFY_SOCKET``.
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     command = [sys.executable, "-P", "-S", "-c", LAUNCHER, sys.executable, "-c", PROGRAM, *sys.path]
-    return subprocess.Popen(command, stdin=channel.fileno(), stdout=channel.fileno(), env=environment)
+    with starting_process():
+        return subprocess.Popen(command, stdin=channel.fileno(), stdout=channel.fileno(), env=environment)
 
 
 # -- the child ---------------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ Users hold a ``Handle``, which wraps a driver.
     multiplexing.py  retry bookkeeping for clients with many requests in flight
     listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
+    rights.py        checks that a sandbox allows what contexts and endpoints need
     ineffective_options.py  warns of socket options that do not work in a pattern
     connections/     messages in transit, faults of connections, and bounded backlogs
     interruptions.py how the drivers survive Ctrl-C and the exceptions of other signal handlers

@@ -34,6 +34,7 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
 )
+from zmesh.patterns.machine.rights import check_any_reachable, new_context
 from zmesh.patterns.machine.settings import endpoints_of, with_host
 from zmesh.patterns.machine.sockets import LINGER_MS, Context, Socket, SocketConfig, SocketConfigs
 
@@ -476,7 +477,8 @@ class Driver(ABC, Generic[Item]):
             raise UsageError(
                 "the ZeroMQ context has already been terminated: pass an open context, or omit the argument"
             )
-        self._context = self._given_context or zmq.Context()
+        check_any_reachable([each for config in self._configs.values() for each in endpoints_of(config.connect)])
+        self._context = self._given_context or new_context()
         own_context = self._context if self._given_context is None else None
         self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self._socket_closer(), own_context)
         # No cleanup is needed at exit, when the operating system closes the sockets.

@@ -14,16 +14,18 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from socket import AF_INET, getaddrinfo, if_nameindex
+from socket import AF_INET, AF_INET6, getaddrinfo, if_nameindex
 from typing import Any, Final
 
 import zmq
 
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.process.open_files import file_limit_advice
+from zmesh.base.system.restrictions import is_family_allowed
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.listeners import claiming, register_listener
+from zmesh.patterns.machine.rights import check_bind, check_context, check_source_address
 from zmesh.patterns.machine.settings import endpoints_of, options_of, topics_of
 
 Socket = zmq.Socket[bytes]
@@ -44,7 +46,6 @@ Options = Mapping[Any, Any]
 # defaults therefore use neither. The code in connections/backlog.py limits the memory of unread messages.
 _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
-    zmq.IPV6: 1,
     zmq.RECONNECT_IVL: 100,
     # Back off exponentially up to 3 s. By default, ZeroMQ would retry every 100 ms forever.
     zmq.RECONNECT_IVL_MAX: 3000,
@@ -210,13 +211,16 @@ class SocketConfig:
 
     def _choose_ip_version(self, socket: Socket, endpoint: str) -> None:
         if zmq.IPV6 not in (self.options or {}):
-            socket.set(zmq.IPV6, not prefers_ipv4(endpoint))
+            # With this option, libzmq opens an AF_INET6 socket even for an IPv4 address.
+            is_ipv4_only = prefers_ipv4(endpoint) and is_family_allowed(AF_INET)
+            socket.set(zmq.IPV6, not is_ipv4_only and is_family_allowed(AF_INET6))
 
 
 SocketConfigs = Mapping[str, SocketConfig]  # The keys are the machine's socket names.
 
 
 def _new_socket(context: Context, kind: int) -> Socket:
+    check_context(context)
     try:
         socket: Socket = context.socket(kind)
     except zmq.ZMQError as error:
@@ -253,8 +257,10 @@ def prefers_ipv4(endpoint: str) -> bool:
     if match is None:
         return False
     host = match["host"]
-    if host in [interface for _, interface in if_nameindex()]:
-        return True
+    # A sandbox may hide the interfaces.
+    with suppress(OSError):
+        if host in [interface for _, interface in if_nameindex()]:
+            return True
     try:
         return any(family == AF_INET for family, *_ in getaddrinfo(host, None))
     except OSError, UnicodeError:
@@ -262,6 +268,7 @@ def prefers_ipv4(endpoint: str) -> bool:
 
 
 def _bind(socket: Socket, endpoint: str) -> None:
+    check_bind(socket, endpoint)
     tcp = re.fullmatch(r"tcp://\[?(?P<host>.*?)\]?:(?P<port>\d{1,5})", endpoint)
     if tcp is not None:
         port = int(tcp["port"])
@@ -286,6 +293,7 @@ def _in_use(endpoint: str) -> AddressInUse:
 
 
 def _connect(socket: Socket, endpoint: str) -> None:
+    check_source_address(socket, endpoint)
     _attach(socket.connect, endpoint)
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from zmesh.base.process.locks import call_locked
 from zmesh.base.system import wait_readable
+from zmesh.base.system.restrictions import explaining_restrictions
 from zmesh.patterns.machine.interruptions import suppress_system_errors
 
 # The poll timeout is capped, because it must fit into a C integer.
@@ -41,7 +42,8 @@ class WakeupDescriptor:
         self._is_closed = False
         self._polling_lock = threading.RLock()  # The thread holds this for as long as it uses the descriptors.
         self._thread = threading.Thread(target=self._run_locked, name="zmesh-patterns-wakeup", daemon=True)
-        self._thread.start()
+        with explaining_restrictions():
+            self._thread.start()
 
     def fileno(self) -> int:
         return self._user_end.fileno()

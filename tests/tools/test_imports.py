@@ -10,7 +10,7 @@ from types import CodeType
 from tests.tools.programs import Program, environment
 
 # The loaded bytecode of zmesh, with 1 to 4 % to spare. Splitting a file or writing a docstring hardly adds any.
-MAX_NODE_BYTES = 5_000_000
+MAX_NODE_BYTES = 5_150_000
 MAX_SCRIPT_BYTES = 365_000
 # Each version of Python compiles to another size, so the budgets apply to the oldest supported one, which CI uses.
 HAS_BUDGETS = sys.version_info[:2] == (3, 14)

@@ -27,6 +27,7 @@ import msgspec
 
 from zmesh.base.model import clean, now_ms
 from zmesh.base.system import READER_GONE_ERRORS, prepare_output
+from zmesh.base.system.restrictions import explaining_restrictions
 from zmesh.errors import (
     ConfigurationError,
     InvitationError,
@@ -323,8 +324,9 @@ def run_program(program: str, body: Callable[[], int]) -> int:
     An exception that is not a ``NetworkError`` is a bug. It is not caught, because a bug report needs the traceback.
     """
     try:
-        _prepare_streams()
-        return body()
+        with explaining_restrictions():
+            _prepare_streams()
+            return body()
     except NetworkError as error:
         first, *more = error_lines(error)
         print_error(f"{program}: {first}", *more)

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.system.restrictions import describe_restriction
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.workers.reloader import WorkingDirectory
@@ -147,6 +148,10 @@ class FatalError(_Message, frozen=True):
 
     error: str
     traceback: str
+
+    @classmethod
+    def of_start(cls, error: OSError) -> FatalError:
+        return cls(f"a worker process could not be started: {describe_restriction(error) or error}", "")
 
 
 class Exited(_Message, frozen=True):

@@ -22,8 +22,9 @@ from typing import Final
 
 from zmesh.base.interpreter.patches import stabilize_set_literals
 from zmesh.base.system import adopt_orphans, wait_for_input
+from zmesh.base.system.restrictions import starting_process
 from zmesh.tools.hash_seed import remove_seed_from_environment
-from zmesh.tools.subprocesses import limit_wait_for_pools, start_subprocess_guard
+from zmesh.tools.subprocesses import limit_wait_for_pools
 
 # When the supervisor has gone, its workers get this long to stop before they are killed.
 ORPHAN_TIMEOUT_S: Final = 5.0
@@ -80,7 +81,6 @@ def _prepare_worker() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.argv[:] = ["zmesh-node"]
-    start_subprocess_guard()
 
 
 def _do_nothing(*_: object) -> None:
@@ -120,7 +120,12 @@ def _fork_on_request(supervisor: socket.socket) -> socket.socket | None:
                 if channel is None:
                     _wait_or_kill_workers(channels_by_pid)
                     return None
-                pid = os.fork()
+                try:
+                    with starting_process():
+                        pid = os.fork()
+                except OSError as error:
+                    _report_failed_fork(channel, error)
+                    continue
                 if pid == 0:
                     return channel
                 channels_by_pid[pid] = channel
@@ -156,6 +161,17 @@ def _receive_channel(supervisor: socket.socket) -> socket.socket | None:
     channel = socket.socket(fileno=descriptors[0])
     channel.set_inheritable(False)
     return channel
+
+
+def _report_failed_fork(channel: socket.socket, error: OSError) -> None:
+    from zmesh.tools.workers.channel import FatalError, encode
+
+    with channel, contextlib.suppress(OSError):
+        # Closing a socket with unread data resets the connection, which would discard the report.
+        channel.sendall(encode(FatalError.of_start(error)))
+        channel.shutdown(socket.SHUT_WR)
+        while channel.recv(4096):
+            pass
 
 
 def _report_exits(channels_by_pid: dict[int, socket.socket]) -> None:

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.base.system.restrictions import starting_process
 from zmesh.tools.hash_seed import variables_for
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
@@ -76,7 +77,7 @@ class ForkServer:
         ours, theirs = socket.socketpair()
         # Only the supervisor reports to systemd, so its children do not get that socket.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
-        with theirs:
+        with theirs, starting_process():
             self._process = subprocess.Popen(
                 [sys.executable, "-c", FORK_SERVER, str(theirs.fileno()), *sys.path],
                 stdin=subprocess.DEVNULL,
@@ -209,7 +210,7 @@ class WorkerProcess:
                 if isinstance(message, Exited):
                     break
         except OSError as error:
-            self.failure = FatalError(f"the process could not be started: {error}", "")
+            self.failure = FatalError.of_start(error)
         finally:
             if self._writer is not None:
                 self._writer.close()

@@ -32,6 +32,7 @@ from zmesh import Agent, AgentNetwork
 from zmesh.base.model import NodeStatus, clean
 from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
+from zmesh.base.system.restrictions import explaining_restrictions
 from zmesh.base.version import PROTOCOL_VERSION, describe_mismatch
 from zmesh.errors import ConfigurationError, NetworkError, check
 from zmesh.node.network import node_of
@@ -43,6 +44,7 @@ from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
+from zmesh.tools.subprocesses import start_subprocess_guard
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.abandoned_threads import AbandonedThreads
 from zmesh.tools.workers.channel import (
@@ -85,7 +87,9 @@ def main(supervisor: socket.socket) -> int:
         # only a worker that has exited, so this timer forces the exit.
         timer = threading.Timer(STOP_TIMEOUT_S, os._exit, (code,))
         timer.daemon = True
-        timer.start()
+        # Starting fails if the worker has failed for lack of threads.
+        with contextlib.suppress(RuntimeError):
+            timer.start()
     return code
 
 
@@ -110,7 +114,8 @@ def _run(supervisor: socket.socket) -> int:
         load = channel.decode(line)
         check(isinstance(load, Load), "the first message from the supervisor to a worker must be Load")
         try:
-            with prompt or contextlib.nullcontext(), debugging_at_prompt(prompt):
+            with explaining_restrictions(), prompt or contextlib.nullcontext(), debugging_at_prompt(prompt):
+                start_subprocess_guard()
                 _load_and_serve(supervisor, load, heartbeat_file)  # type: ignore[arg-type]  # checked above
         except NetworkError as error:
             _send_fatal_error(supervisor, error)

@@ -77,6 +77,8 @@ class IncidentKind(enum.StrEnum):
     """A data connection to a peer cannot be opened at the moment."""
     NO_MORE_FILES = "no_more_files"
     """The process has reached its limit of open files."""
+    NO_MORE_THREADS = "no_more_threads"
+    """Background work has failed, because the process has reached its limit of threads."""
     NO_UNIX_SOCKET = "no_unix_socket"
     """This node has no Unix socket, so other nodes on the same machine must connect to it over TCP."""
     NO_TLS = "no_tls"

@@ -26,6 +26,7 @@ import msgspec
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import release_locals
+from zmesh.base.system.restrictions import TOO_MANY_TASKS, is_caused_by_task_limit
 
 # A thread ends after this time without a call.
 IDLE_S: Final = 10.0
@@ -240,6 +241,8 @@ class ThreadPool:
 
     def _handle_start_failure(self, error: RuntimeError) -> None:
         """Leave the calls to the existing threads. If there is none, the calls fail."""
+        if is_caused_by_task_limit(error):
+            error = RuntimeError(TOO_MANY_TASKS)
         with self._lock:
             self._thread_count -= 1
             self._is_thread_on_its_way = False

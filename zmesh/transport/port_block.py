@@ -17,7 +17,7 @@ from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.base.process.forks import listening_endpoints
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.system import PORT_TAKEN_ERRORS
-from zmesh.errors import AddressInUse
+from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.security.crypto.certificates import Identity
 from zmesh.transport.zeromq import (
     BLOCK_STEP,
@@ -25,6 +25,7 @@ from zmesh.transport.zeromq import (
     ZAP_DOMAINS,
     SocketMonitor,
     bind,
+    enable_ipv6,
     explain_bind_error,
     server_socket,
 )
@@ -128,7 +129,8 @@ def _create(
     sockets = []
     for (kind, secret, options), domain in zip(settings, ZAP_DOMAINS, strict=True):
         bound = server_socket(context, kind, secret, domain)
-        bound.setsockopt(zmq.IPV6, int(host == "*" or ":" in host))
+        if host == "*" or ":" in host:
+            enable_ipv6(bound)
         for option, value in options.items():
             bound.setsockopt(option, value)
         if kind == zmq.XPUB:
@@ -155,4 +157,7 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
                 return port
             sockets.close()
             raise explain_bind_error(error, host, port) from None
+        except ConfigurationError:
+            sockets.close()
+            raise
     return None

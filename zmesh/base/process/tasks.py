@@ -12,6 +12,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.lock_context import HELD_LOCKS, context_without_locks
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
+from zmesh.base.system.restrictions import TOO_MANY_TASKS, is_caused_by_task_limit
 
 # Supervised work is restarted after these delays, in seconds.
 RESTARTS: Final = Backoff(0.1, 10.0)
@@ -172,6 +173,9 @@ class Tasks:
         """
         if is_caused_by_file_limit(error):  # no bug, so no traceback
             self._incidents.report(IncidentKind.NO_MORE_FILES, source=name, reason=too_many_files())
+            return
+        if is_caused_by_task_limit(error):
+            self._incidents.report(IncidentKind.NO_MORE_THREADS, source=name, reason=TOO_MANY_TASKS)
             return
         reason = (
             f"the background task '{name}' failed with {error!r}{outcome}; please report this bug, and include the log"

@@ -208,7 +208,12 @@ class Journal:
         self._new_losses: list[JournalLoss] = []
         self._report_opening(opened.losses)
         self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:
+            # Release the file's lock, so that a later attempt can open it.
+            self.connection.close()
+            raise
         _open_journals[path] = self
 
     @staticmethod

@@ -8,6 +8,7 @@ Where a system lacks a whole feature, a constant such as ``CAN_FORK`` says so.
     posix_terminal.py      standard input and output on Linux and macOS
     windows/               Windows
     borrowed_sockets.py    access to sockets that zmesh does not own. Import it by its name
+    restrictions.py        what a sandbox or a limit denies to this process. Import it by its name too
     c_sockets.py           the C library's socket calls, with which macOS and Windows borrow a socket
     network_interfaces.py  this machine's addresses, and their changes. It is slow to import, so import it by its name
 """

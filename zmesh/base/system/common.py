@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import selectors
 import socket
 import time
@@ -146,3 +147,31 @@ class InputReader(Protocol):
 
     def close(self) -> None:
         """Call this after ``stop``, once ``read`` has returned."""
+
+
+# -- restricted processes ----------------------------------------------------------------------------------------------
+
+# A sandbox refuses a socket with one of these errors.
+DENIED_ERRORS: Final = (errno.EAFNOSUPPORT, errno.EPERM, errno.EACCES)
+
+
+class MissingRight(OSError):
+    """A sandbox or a limit denies something to this process. The message names it, and has the remedy."""
+
+    @classmethod
+    def to_family(cls, number: int | None, family: str, purpose: str = "") -> MissingRight:
+        remedy = f"allow that address family (RestrictAddressFamilies={family} in a systemd unit)"
+        return cls(number, f"this process cannot open an {family} socket{purpose}: {remedy}")
+
+    def __str__(self) -> str:
+        return str(self.strerror)
+
+
+def open_socket(family: socket.AddressFamily, kind: int = socket.SOCK_STREAM) -> socket.socket:
+    """Create a socket. Raises ``OSError``, which is a ``MissingRight`` if the address family is denied."""
+    try:
+        return socket.socket(family, kind)
+    except OSError as error:
+        if error.errno in DENIED_ERRORS:
+            raise MissingRight.to_family(error.errno, family.name) from None
+        raise

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from zmesh.base.process.threads import in_thread
-from zmesh.base.system import interface_change_socket
+from zmesh.base.system import MissingRight, interface_change_socket, open_socket
+from zmesh.base.system.restrictions import require_interface_list
 
 if TYPE_CHECKING:
     import ifaddr
@@ -70,6 +71,9 @@ def list_addresses() -> list[InterfaceAddress]:
 
     try:
         adapters = ifaddr.get_adapters()
+    except OSError:
+        require_interface_list()  # Its error names the missing right.
+        raise
     except ValueError as error:
         # The name of an interface is not UTF-8, or its netmask is not a prefix.
         raise OSError(errno.EINVAL, f"cannot list the network interfaces: {error}") from error
@@ -118,13 +122,13 @@ def _is_tentative(ip: ifaddr.IP) -> bool:
     return _is_unavailable(socket.AF_INET6, (host, 0, flow_info, scope_id))
 
 
-def _is_unavailable(family: int, address: tuple[str | int, ...]) -> bool:
+def _is_unavailable(family: socket.AddressFamily, address: tuple[str | int, ...]) -> bool:
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        with open_socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind(address)
     except OSError as error:
         # Any other error says nothing about the address.
-        return error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+        return error.errno == errno.EADDRNOTAVAIL or isinstance(error, MissingRight)
     return False
 
 

@@ -28,7 +28,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zmesh.base.system.common import DiskSpace, FileAccess, Poll, SelectorPoll, TcpCounters, set_option
+from zmesh.base.system.common import DiskSpace, FileAccess, Poll, SelectorPoll, TcpCounters, open_socket, set_option
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -122,6 +122,7 @@ def bind_detects_overlap() -> bool:
 
 def listen_exclusively(address: tuple[Any, ...], family: int, backlog: int, is_dual_stack: bool) -> socket.socket:
     """Create a TCP listener that shares its address with no other socket. Raises ``OSError``."""
+    open_socket(socket.AddressFamily(family)).close()  # Its error names a denied family.
     return socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)
 
 
@@ -247,7 +248,7 @@ def abstract_address(name: str) -> str:
 
 def packet_socket() -> socket.socket:
     """A non-blocking Unix socket that preserves message boundaries. See ``has_abstract_sockets``."""
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    made = open_socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     made.setblocking(False)
     return made
 
@@ -325,7 +326,7 @@ def socket_path(path: Path) -> Iterator[str]:
 def bind_privately(path: Path) -> socket.socket:
     """A socket at this path, ready to listen. Raises ``OSError``."""
     path.unlink(missing_ok=True)  # A killed process may have left the file.
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener = private_socket()
     try:
         with socket_path(path) as name:
             listener.bind(name)
@@ -354,7 +355,7 @@ def is_unresponsive(error: OSError, pid: int) -> bool:
 
 def private_socket() -> socket.socket:
     """A new socket for ``connect_privately``."""
-    return socket.socket(socket.AF_UNIX)
+    return open_socket(socket.AF_UNIX)
 
 
 def connect_privately(connection: socket.socket, path: Path) -> None:
@@ -474,7 +475,7 @@ def try_lock(name: str) -> ExitStack | None:
         try:
             if has_abstract_sockets():
                 # Only one socket at a time can be bound to a name, so the name serves as the lock.
-                held.enter_context(socket.socket(socket.AF_UNIX)).bind(abstract_address(name))
+                held.enter_context(open_socket(socket.AF_UNIX)).bind(abstract_address(name))
             else:
                 _lock_temporary_file(name, held)
         except OSError as error:

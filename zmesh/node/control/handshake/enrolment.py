@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import endpoint_of, parse_peer_address
 from zmesh.base.process.threads import start_thread
+from zmesh.base.system.restrictions import check_can_connect
 from zmesh.errors import ConfigurationError, InvitationError, ProtocolViolation
 from zmesh.node.control.connections import Resolver, client_socket
 from zmesh.node.control.handshake.sockets import DialFailure
@@ -40,6 +41,7 @@ from zmesh.security.crypto.keys import NodeKeys
 from zmesh.security.node_identities import StoredNode
 from zmesh.transport.zeromq import (
     connect,
+    new_context,
 )
 
 # An attempt checks at this interval whether an address has been resolved, and whether it has been abandoned.
@@ -115,7 +117,8 @@ def _ask(
     is_abandoned: Callable[[], bool],
     spare: Sequence[str] = (),
 ) -> SealedEnrolment:
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    check_can_connect("", is_dual_stack=True)
+    context = new_context()
     attempt = _EnrolmentAttempt(context, mesh, keys, question)
     try:
         answer = attempt.run(timeout_s, is_abandoned, spare)
