@@ -582,9 +582,9 @@ class Driver(ABC, Generic[Item]):
     def _end_context(self) -> None:
         """Release the context. Terminating a private context blocks for up to ``linger_ms`` to flush messages."""
         context = self._context
-        self._context = None
         self._finalizer.detach()
         _open_drivers.discard(self)
+        self._context = None
         if context is not None and self._given_context is None:
             context.term()
             for pattern_socket in self._all_sockets.values():

@@ -12,6 +12,9 @@ import zmesh.state.api.locks
 from tests.client.apis import double
 from tests.patterns.interruptions import at_each_point
 from tests.support.real_meshes import PATIENCE_S
+from zmesh.client.sender import BlockingSender
+from zmesh.client.topics.blocking import BlockingClientTopics
+from zmesh.client.topics.publishing import Bursts
 from zmesh.topics.backend import PublishOptions
 
 # An interruption can drop the last reference to a connection or a coroutine that was about to be used.
@@ -54,12 +57,15 @@ def test_each_call_gets_its_own_result_after_an_interruption(worker, mesh, sweep
 @pytest.mark.parametrize("worker", ["attached"], indirect=True)
 def test_events_stay_in_order_after_an_interrupted_burst(worker, mesh, sweep):
     worker.serve()
-    topic = mesh.topic("numbers", int)
+    # The tracing would keep events from following each other closely enough to start a burst.
+    sender = BlockingSender(mesh)
+    bursts = Bursts()
+    topic = BlockingClientTopics(sender, bursts, lambda: 0, shares_burst=False).topic("numbers", int)
     numbers = itertools.count()
     received = []
 
     def publish():
-        mesh._topics()._start_burst("numbers", PublishOptions())
+        bursts.start("numbers", PublishOptions(), sender, max_message_bytes=2**20)
         topic.publish(next(numbers))
         topic.flush()
 
