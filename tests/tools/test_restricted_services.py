@@ -110,6 +110,7 @@ def outcomes_of(home: Path, restrictions: str, uses: str) -> list[str]:
             ("AF_INET6=EAFNOSUPPORT", ("--listen", "tcp://[::1]:0"), "AF_INET6"),
             (NO_IP, EVERYWHERE, "AF_INET socket"),
             ("@resources=EPERM", WORKER, "sched_setscheduler"),
+            ("bind=EPERM", EVERYWHERE, "SocketBindAllow"),
             ("files=5", (), "limit of 5 open files"),
         ),
     ],
@@ -195,6 +196,17 @@ def test_a_node_serves_without_what_it_does_not_need(tmp_path: Path, restriction
         node.signal(signal.SIGTERM)
         code, errors = node.wait()
         assert (code, "Traceback" in errors) == (0, False), errors
+
+
+@pytest.mark.parametrize("restriction", ["AF_INET6=EPERM", *slow("AF_INET=EAFNOSUPPORT")])
+def test_a_machine_with_one_ip_version_joins_a_mesh(tmp_path: Path, restriction: str) -> None:
+    with node_here(tmp_path / "desk", "--name", "desk") as desk:
+        listen = "tcp://127.0.0.1:0" if restriction.startswith("AF_INET6") else "tcp://[::ffff:127.0.0.1]:0"
+        arguments = command("zmesh-node", "--json", "--name", "board", "--listen", listen, "--join", desk.invite())
+        (tmp_path / "board").mkdir()
+        with Program(restricted([restriction], arguments), home=tmp_path / "board") as board:
+            board.event("banner")
+            assert board.type("request echo@desk hello")["event"] == "result"
 
 
 def test_a_command_without_unix_sockets_joins_the_mesh_itself(tmp_path: Path) -> None:
