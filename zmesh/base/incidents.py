@@ -113,6 +113,8 @@ class IncidentKind(enum.StrEnum):
     """A control frame came from a node that is not admitted."""
 
     # Members, certificates and the policy
+    COPIED_MACHINE = "copied_machine"
+    """This machine's home directory was copied, and both copies are running."""
     DUPLICATE_NAME = "duplicate_name"
     """Two running nodes have the same name."""
     SUPERSEDED = "superseded"

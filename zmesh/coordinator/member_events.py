@@ -28,6 +28,7 @@ from zmesh.registry.control_events import (
     RolesNotice,
     ShortageNotice,
     StandingNotice,
+    SuspensionNotice,
 )
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.signed import PolicyOrder
@@ -140,8 +141,8 @@ class MemberEventHandler:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice | StandingNotice | RelaysNotice | ShortageNotice):
-            # ``on_notice`` has handled those four kinds. All remaining notices are incidents.
+        elif not isinstance(notice, RolesNotice | StandingNotice | RelaysNotice | ShortageNotice | SuspensionNotice):
+            # ``on_notice`` has handled those kinds. All remaining notices are incidents.
             self._incident(notice)
 
     def _handle_peer(self, notice: PeerNotice) -> None:
@@ -329,4 +330,5 @@ def _address(notice: PeerNotice, port: int, tls_port: int = 0) -> PeerAddress | 
     if not notice.host:
         return None
     tls = (notice.host, tls_port + notice.shift) if tls_port else None
-    return PeerAddress(endpoint_of(notice.host, port + notice.shift), notice.curve_public, tls, notice.path)
+    endpoint = endpoint_of(notice.host, port + notice.shift)
+    return PeerAddress(endpoint, notice.curve_public, tls, notice.path, notice.event.record.place)

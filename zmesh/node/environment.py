@@ -26,6 +26,7 @@ from zmesh.messaging.durable.tables import MessageStorage
 from zmesh.node.revival.machine_home import MachineHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
+from zmesh.registry.protocol.copies import Home
 from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import Authority
@@ -94,6 +95,9 @@ class NodeHome(QuorumHome, DrainHome, Protocol):
 
         Call this only on the machine that created the mesh. This does blocking I/O, and may raise ``KeystoreError``.
         """
+
+    def identify(self) -> Home:
+        """Return what tells this home directory from its copies, and those from other homes. This does blocking I/O."""
 
     def idle_journals(self) -> Mapping[str, Path]:
         """Return the durable-message files of this machine's stopped nodes, by node name. This does blocking I/O."""

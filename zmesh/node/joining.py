@@ -29,6 +29,7 @@ PROOFS_OF_ANSWER: Final = (
     IncidentKind.REFUSED_CERTIFICATE,
     IncidentKind.FOREIGN_MESH,
     IncidentKind.MALFORMED_FRAME,
+    IncidentKind.COPIED_MACHINE,
     IncidentKind.DUPLICATE_NAME,
     IncidentKind.SUPERSEDED,
 )
@@ -61,6 +62,12 @@ class Joiner:
         self._peer_finder = peer_finder
         self._pairing = pairing
         self._timeout_s = runtime.with_min_wait(JOIN_TIMEOUT_S)
+        self._is_waiting_for_copy = False
+
+    def set_waiting_for_copy(self, is_waiting: bool) -> None:
+        """While an older copy of this machine runs, no seed will admit this node, so the join does not wait for one."""
+        self._is_waiting_for_copy = is_waiting
+        self._registry.table.wake_waiters()
 
     async def wait_until_found(self, addresses: Sequence[str], *, allow_other_mesh: bool) -> None:
         """Wait up to ``JOIN_TIMEOUT_S`` until a node answers at a seed address, and then until it is listed.
@@ -110,14 +117,18 @@ class Joiner:
     async def _wait_for_seed(self) -> None:
         """Wait until another node is in the registry. Raises ``RequestTimeout``."""
         try:
-            await self._registry.table.wait_for_peer(self._timeout_s)
+            await self._wait_for_peer(self._timeout_s)
         except RequestTimeout:
             # ``awaited`` lists the nodes that were found, but are not in the registry yet.
             if not self._control.awaited():
                 raise
             # A node has been found, so wait longer: over a slow link, a handshake takes several seconds.
             await self._peer_finder.initial_sync.wait()
-            await self._registry.table.wait_for_peer(0.0)
+            await self._wait_for_peer(0.0)
+
+    async def _wait_for_peer(self, timeout_s: float) -> None:
+        table = self._registry.table
+        await table.wait(lambda: self._is_waiting_for_copy or len(table.records_up()) > 1, timeout_s, "no peer is up")
 
     async def _wait_for_discovered_node(self) -> None:
         """Give the nodes listed by a catalog or the DNS a moment to answer."""
@@ -126,7 +137,7 @@ class Joiner:
         with suppress(TimeoutError, RequestTimeout):
             async with asyncio.timeout(self._timeout_s):
                 if await self._peer_finder.wait_for_listing():
-                    await self._registry.table.wait_for_peer(self._timeout_s)
+                    await self._wait_for_peer(self._timeout_s)
 
     async def _check_other_mesh(self, seeds: Sequence[str], *, allow_other_mesh: bool) -> None:
         found = await self._pairing.other_mesh_at(seeds)

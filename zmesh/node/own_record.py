@@ -194,8 +194,8 @@ class OwnRecord:
             return
         reason = (
             f"the mesh remembers a more recent run of the node {name}, so the clock may have been set back, or the "
-            f"key directory restored. The node continues with incarnation number (restart counter) {incarnation} "
-            f"instead of {before}: check the clock"
+            f"key directory restored or copied. The node continues with incarnation number (restart counter) "
+            f"{incarnation} instead of {before}: check the clock"
         )
         incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)
 

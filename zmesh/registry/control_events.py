@@ -77,8 +77,16 @@ class ShortageNotice(Struct, frozen=True):
     shortage: int
 
 
+class SuspensionNotice(Struct, frozen=True):
+    """An older copy of this machine is running, so this node must hold no locks and refuse writes."""
+
+    # The explanation for users, or "" if the suspension has ended.
+    reason: str
+
+
 ControlNotice = (
     ShortageNotice
+    | SuspensionNotice
     | PeerNotice
     | RolesNotice
     | StandingNotice

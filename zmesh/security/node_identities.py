@@ -383,6 +383,12 @@ class NodeStore:
         """The names of the stored nodes that are below no other name."""
         return [entry for entry in self._entries() if "+" not in entry and self.is_stored(entry)]
 
+    def directory_id(self) -> bytes:
+        """Identify the directory by its device and inode, which are the same under every path and bind mount."""
+        with explained("read", self._directory):
+            status = self._directory.stat()
+        return b"%d %d" % (status.st_dev, status.st_ino)
+
     def is_drained(self) -> bool:
         """Whether the machine is marked as drained."""
         return os.access(self._directory / _drain_marker(), os.F_OK)

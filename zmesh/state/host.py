@@ -233,6 +233,11 @@ class StateHost:
         self.strong.start()
         self._runtime.timers.add(self.strong.handle_timeout, groups=TimerGroup.STATE)
 
+    def suspend(self, reason: str) -> None:
+        """Give up all leases, and fail writes and the Raft store's reads with ``reason``. "" ends the suspension."""
+        self.weak.suspension = reason
+        self.strong.client.suspend(reason)
+
     async def step_down(self) -> None:
         """Hand this node's replicas over to other nodes. This node can still read and write the shared state."""
         if self._may_hold_replicas and not self.backend.initial_sync.is_complete():

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import DecodeError, msgpack
 
-from zmesh.errors import JournalError
+from zmesh.errors import JournalError, MinorityPartition
 from zmesh.state.notices import Notices
 from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.causal_context import Dot
@@ -91,8 +91,8 @@ class Markers:
             self._store.wrote(use, key)
 
     def discard(self, key: str, markers: Iterable[CrdtItem]) -> None:
-        """Remove markers that have no value, unless the disk is full. They only cost readers a request."""
-        with suppress(JournalError):
+        """Remove markers that have no value, unless writing fails. They only cost readers a request."""
+        with suppress(JournalError, MinorityPartition):
             self.remove(key, markers)
 
     def _present_dots(self, key: str, items: Iterable[CrdtItem]) -> list[Dot]:

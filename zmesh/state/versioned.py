@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.public import exported_from
-from zmesh.errors import ConcurrentWrites, JournalError, LockLost, MessageTooLarge, UsageError
+from zmesh.errors import ConcurrentWrites, JournalError, LockLost, MessageTooLarge, MinorityPartition, UsageError
 from zmesh.state.api.basis import Basis, TrackedClock, WriteKind, is_replica_id, joined_clocks
 from zmesh.state.api.codec import VALUE_BYTES
 from zmesh.state.markers import KeyIsStrong, markers_in
@@ -282,8 +282,8 @@ class Versioned:
             raise UsageError(f"the merge function of {latest.state_id!r} must return bytes, not {type(data).__name__}")
         try:
             return self.put(shard, replace(latest, data=data, vector_clock={}), Basis(seen=joined_clocks(found)))
-        except JournalError, LockLost:
-            # A full disk or a lost lock stops writes, but no read. The next read merges again.
+        except JournalError, LockLost, MinorityPartition:
+            # A full disk, a lost lock or a suspension stops writes, but no read. The next read merges again.
             latest.vector_clock.update(joined_clocks(found))
             return replace(latest, data=data)
 

@@ -192,6 +192,7 @@ class PeerTransport:
                 welcomed=self._handle_welcome,
                 caught_up=self._dealer.close,
                 ended=self._direct_ended,
+                place=self._address.place,
             )
         except OSError:
             # The peer is on another machine, or belongs to another user.
@@ -368,6 +369,7 @@ class NodeTransports:
         least_wait_s: float = 0.0,
         timeout_scale: float = 1.0,
         relays: RelayThread | None = None,
+        place: bytes = b"",
     ) -> None:
         """Wrap the node's bound sockets. ``tls_socket`` listens for TLS connections from other machines.
 
@@ -384,6 +386,7 @@ class NodeTransports:
         self._context = context
         self._keys = keys
         self._router = router
+        self._place = place
         self._xpub = xpub
         self._plane_state = plane_state
         self._incidents = incidents
@@ -427,7 +430,7 @@ class NodeTransports:
         router = RouterInbound(self._loop, self._router, receiver, self._plane_state, connections)
         listeners: list[UnixListener | TlsListener] = []
         if self._uses_unix:
-            listeners.append(UnixListener(connections, self._subscribers, self._keys))
+            listeners.append(UnixListener(connections, self._subscribers, self._keys, self._place))
         if self._tls_socket is not None:
             tls = TlsListener(connections, self._keys, self._tls_socket, self._timeout_scale)
             listeners.append(tls)
@@ -555,6 +558,7 @@ class PeerSubscribeSocket:
                 caught_up=_ignore,
                 ended=self._unix_ended,
                 sends_frames=False,
+                place=self._address.place,
             )
         except OSError:
             self._schedule_retry()

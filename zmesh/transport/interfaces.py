@@ -54,6 +54,8 @@ class PeerAddress(Struct, frozen=True):
     # The host and port at which the peer accepts frames over TLS, if it does.
     tls: tuple[str, int] | None = None
     path: NetworkPath = DIRECT
+    # The field of that name in the peer's record, which is part of the name of its Unix socket.
+    place: bytes = b""
 
 
 class ControlAddress(Struct, frozen=True):

@@ -104,10 +104,13 @@ MAX_WAITING_BYTES: Final = 48 * 1024 * 1024
 PACKET_OVERHEAD_BYTES: Final = 128
 
 
-def abstract_name(curve_public: bytes) -> str:
-    """The socket name of the node with this key (Z85). The key is hashed, because any process can list such names."""
+def abstract_name(curve_public: bytes, place: bytes = b"") -> str:
+    """The socket name of the node with this key (Z85). The key is hashed, because any process can list such names.
+
+    ``place`` identifies the node's home directory, whose copies have the same key.
+    """
     return abstract_address(
-        "zmesh/" + hashlib.blake2b(curve_public, digest_size=16, person=b"zmesh socket").hexdigest()
+        "zmesh/" + hashlib.blake2b(curve_public + place, digest_size=16, person=b"zmesh socket").hexdigest()
     )
 
 
@@ -386,7 +389,10 @@ class PacketWriter:
 class UnixListener:
     """Accepts connections from other nodes of this machine."""
 
-    def __init__(self, connections: IncomingConnections, subscribers: UnixSubscribers, keys: CurveKeys) -> None:
+    def __init__(
+        self, connections: IncomingConnections, subscribers: UnixSubscribers, keys: CurveKeys, place: bytes = b""
+    ) -> None:
+        self._place = place
         self._connections = connections
         self._subscribers = subscribers
         self._loop = connections.loop
@@ -401,7 +407,7 @@ class UnixListener:
         public_key, _ = self._keys
         try:
             listener = packet_socket()
-            listener.bind(abstract_name(public_key))
+            listener.bind(abstract_name(public_key, self._place))
             listener.listen(BACKLOG)
         except OSError as error:
             if listener is not None:
@@ -647,6 +653,7 @@ class UnixConnection:
         ended: Callable[[], None],
         *,
         sends_frames: bool = True,
+        place: bytes = b"",
     ) -> None:
         """Connect to the node with that key. Raises ``OSError`` if no process of this user listens there.
 
@@ -664,7 +671,7 @@ class UnixConnection:
         connection = packet_socket()
         try:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
-            connection.connect(abstract_name(server_key))
+            connection.connect(abstract_name(server_key, place))
             listener = PeerProcess.of(connection)
             if not listener.is_ours:
                 raise PermissionError(errno.EACCES, "the node's Unix socket belongs to another user or container")

@@ -286,6 +286,32 @@ def test_garbage_on_the_multicast_group_is_ignored() -> None:
     _run(main())
 
 
+def test_announcement_with_this_nodes_name_is_reported_unless_it_is_its_own() -> None:
+    found: list[DiscoveredNode] = []
+    tracker = AnnouncementTracker(MESH, "first", "mDNS", found.append, lambda _: None, incarnation=5)
+    for host, machine, incarnation in (
+        ("10.0.0.1", machine_id(), 5),
+        ("10.0.0.2", "m2", 5),
+        ("10.0.0.3", machine_id(), 6),
+    ):
+        seen = Announcement(
+            node_id="first", mesh_id=MESH, hosts=(host,), port=7650, incarnation=incarnation, machine=machine
+        )
+        tracker.consider(host, seen)
+    assert [node.hosts for node in found] == [("10.0.0.2",), ("10.0.0.3",)]
+
+
+def test_end_of_an_announcement_from_before_a_reboot_keeps_the_node() -> None:
+    gone: list[DiscoveredNode] = []
+    tracker = AnnouncementTracker(MESH, "first", "mDNS", lambda _: None, lambda _: None, gone.append)
+    for name in "before", "after":
+        tracker.consider(name, Announcement(node_id="second", mesh_id=MESH, hosts=("10.0.0.5",), port=7650))
+    tracker.forget("before")
+    assert gone == []
+    tracker.forget("after")
+    assert len(gone) == 1
+
+
 def test_the_number_of_remembered_nodes_is_bounded() -> None:
     found: list[DiscoveredNode] = []
     tracker = AnnouncementTracker(MESH, "first", "mDNS", found.append, lambda _: None)

@@ -16,6 +16,7 @@ it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every
 - ``handshake/``: both sides of the handshake, and the enrolment of a new machine
 - ``membership``: drives the membership protocol
 - ``member_events``: turns membership changes into notices for the event loop
+- ``copies``: keeps all but one copy of a cloned machine out of the mesh
 - ``rulings``: stores and applies revocations, roles and the policy
 - ``connections``: the poll loop, outgoing connections and port probes
 - ``routes``: chooses the address at which each node is reached

@@ -24,7 +24,7 @@ are, and travel with heartbeats. In a *burst*, many nodes join at once, and the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, Protocol
 
@@ -61,6 +61,7 @@ from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
     REPLACEABLE,
     BumpIncarnation,
+    CheckName,
     Heartbeat,
     Hello,
     MembershipEffect,
@@ -107,6 +108,9 @@ class MembershipListener(Protocol):
 
     def member_lost(self, contact: Contact, *, has_ended: bool) -> None:
         """Handle a member that has died or left. ``has_ended`` is true if its process is known to have ended."""
+
+    def check_for_copy(self, contact: Contact) -> None:
+        """Dial a node that may be a copy of this one, or may know of one."""
 
     def suspect_path(self, node_id: str, symptom: Symptom) -> None:
         """Handle a sign that this node may have no path to a member."""
@@ -165,6 +169,8 @@ class MembershipDriver:
         # While this is set, ``reconcile`` must be called within a second. Every message but a routine heartbeat sets
         # it, as does a changed or unreachable member. Only ``reconcile`` clears it.
         self.needs_reconcile = True
+        # While this node has withdrawn from the mesh, it exchanges messages only with these nodes.
+        self.only_peers: Container[str] | None = None
         self._sender_by_descriptor: dict[int, str] = {}
         self._forget_after_s = settings.forget_after_s
         # This maps each readmitted name to the time from which its frames are accepted again.
@@ -287,7 +293,7 @@ class MembershipDriver:
         """
         sender = str(frames[-1].get("User-Id"))
         admitted = self.allowed.by_name(sender)
-        if sender in self.plane_state.expelled:
+        if sender in self.plane_state.expelled or (self.only_peers is not None and sender not in self.only_peers):
             return
         if admitted is None:
             reason = (
@@ -376,6 +382,7 @@ class MembershipDriver:
 
     def _perform(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
+        only_peers = self.only_peers
         self._dial_order.follow(members)
         for effect in effects:
             match effect:
@@ -386,9 +393,11 @@ class MembershipDriver:
                     self._record_received(effect.alive, effect.record)
                 case SendToAll(to_all, message):
                     for to in to_all:
-                        self._outgoing.send(to, message, is_member=to.node_id in members)
+                        if only_peers is None or to.node_id in only_peers:
+                            self._outgoing.send(to, message, is_member=to.node_id in members)
                 case SendToNode(to, message):
-                    self._outgoing.send(to, message, is_member=to.node_id in members)
+                    if only_peers is None or to.node_id in only_peers:
+                        self._outgoing.send(to, message, is_member=to.node_id in members)
                 case ProbePort(to):
                     self._probe_port(to)
                 case _:
@@ -403,6 +412,8 @@ class MembershipDriver:
                 self._incidents.report(effect.kind, source=effect.source, reason=effect.reason, revoked=revoked)
             case BumpIncarnation(above):
                 self._listener.notify(IncarnationNotice(above))
+            case CheckName(at):
+                self._listener.check_for_copy(at)
             case RulingsChanged():
                 self.enforcer.apply()
 
@@ -665,7 +676,10 @@ class MembershipDriver:
             member = state.member(node_id)
             if member is not None and member.contact.machine != self.record.machine:
                 self._routes.find_again(member.contact)
-        for alive in list(state.presumed_dead.values())[-MAX_LOST_TO_REDIAL:]:
+        self.redial_lost_members()
+
+    def redial_lost_members(self) -> None:
+        for alive in list(self.machine.state.presumed_dead.values())[-MAX_LOST_TO_REDIAL:]:
             self._listener.start_handshake(alive.contact)
 
     def try_incarnation_above(self, above: int) -> bool:
@@ -784,6 +798,15 @@ class MembershipDriver:
         # Unless this is saved, the next node to start here would wait as if the machine had been offline.
         self._record_contact(self._clock())
         self._perform(self.machine.leave(self._clock()))
+
+    def renumber(self, above: int) -> None:
+        self._perform(self.machine.renumber(self._clock(), above))
+
+    def withdraw(self, kept: Container[str]) -> None:
+        """Leave all members but the ``kept`` ones, and ignore all others until ``only_peers`` is reset."""
+        self.only_peers = None
+        self._perform(self.machine.withdraw(self._clock(), kept))
+        self.only_peers = kept
 
     def close(self) -> None:
         """Close the probes' connections."""

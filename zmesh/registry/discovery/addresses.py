@@ -382,13 +382,14 @@ class AnnouncementTracker:
         found: Callable[[DiscoveredNode], None],
         nearby: Callable[[Announcement], None],
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
+        incarnation: int = 0,
     ) -> None:
         """Create a tracker for one discovery method, which the log calls ``method``.
 
         A node that was passed to ``found`` is passed to ``gone`` when its announcement ends or changes.
         """
         self._mesh_id = mesh_id
-        self._node_id = node_id
+        self._own = (node_id, incarnation, machine_id())
         self._method = method
         self._found = found
         self._nearby = nearby
@@ -405,7 +406,8 @@ class AnnouncementTracker:
     def consider(self, name: str, seen: Announcement, *, is_client: bool = False) -> None:
         """Handle a current announcement. Only mDNS announces clients."""
         hosts = reachable_hosts(seen.hosts, seen.machine)
-        is_self = (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id)
+        # Another process with this node's name is reported too, because it may run on a copy of this machine.
+        is_self = seen.mesh_id == self._mesh_id and (seen.node_id, seen.incarnation, seen.machine) == self._own
         if is_self or not hosts or not seen.port:
             return
         if seen.mesh_id == self._mesh_id:
@@ -433,7 +435,8 @@ class AnnouncementTracker:
         """Handle the end of an announcement."""
         self._of_other_meshes.pop(name, None)
         known = self._known.pop(name, None)
-        if known is not None:
+        # After a power cut, a node's announcement from before may expire while its new one has the same addresses.
+        if known is not None and all(other.node != known.node for other in self._known.values()):
             self._gone(known.node)
 
     def clear(self) -> None:
@@ -451,9 +454,9 @@ def _store_if_new[T](known: dict[str, T], name: str, report: T) -> bool:
     return True
 
 
-def instance_label(mesh_id: str, node_id: str) -> str:
-    """A unique DNS label for a node, which begins with its name."""
-    unique = hashlib.blake2b(f"{mesh_id}/{node_id}".encode(), digest_size=6).hexdigest()
+def instance_label(mesh_id: str, node_id: str, place: bytes = b"") -> str:
+    """A unique DNS label for a node, which begins with its name. ``place`` tells the copies of a home apart."""
+    unique = hashlib.blake2b(f"{mesh_id}/{node_id}".encode() + place, digest_size=6).hexdigest()
     name = _NOT_IN_LABEL.sub("-", node_id)[: _LABEL_BYTES - len(unique) - 1]
     return f"{name}-{unique}"
 

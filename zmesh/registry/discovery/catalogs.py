@@ -133,7 +133,7 @@ class CatalogDiscovery:
         self._name = name
         self._catalog = catalog
         self._describe = describe
-        self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone)
+        self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone, own.incarnation)
         self._own = (own.mesh_id, own.node_id)
         self._least_wait_s = least_wait_s
         self._registered: Announcement | None = None

@@ -118,8 +118,10 @@ class MdnsDiscovery:
         nearby: Callable[[Announcement], None] = lambda _: None,
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
         is_client: bool = False,
+        place: bytes = b"",
     ) -> None:
         self._is_client = is_client
+        self._place = place
         self._mesh_id = mesh_id
         self._mesh = mesh
         self._is_alone = is_alone
@@ -135,7 +137,7 @@ class MdnsDiscovery:
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._info: AsyncServiceInfo | None = None
-        self._other_nodes = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
+        self._other_nodes = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone, incarnation)
         self._resolving: set[str] = set()
         self._tasks = tasks
         self._repetitions_task: asyncio.Task[Any] | None = None
@@ -219,7 +221,7 @@ class MdnsDiscovery:
         if not self._lan_interfaces():
             _ignore_other_interfaces(instance)
         # ``cooperating_responders`` skips the check whether the name is taken, which takes 0.7 s. The check is
-        # unnecessary, because the name contains a hash of the mesh and the node.
+        # unnecessary, because the name contains a hash of the mesh, the node and its home's place.
         self._track_repetitions(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(instance, SERVICE_TYPE, handlers=[self._on_change])
         self._tasks.supervise("mDNS announcement", self._watch_alone)
@@ -278,7 +280,7 @@ class MdnsDiscovery:
             raise RuntimeError(
                 f"none of the advertised hosts is an IP address: {', '.join(self._hosts) or 'there are none'}"
             )
-        label = instance_label(self._mesh_id, self._node_id)
+        label = instance_label(self._mesh_id, self._node_id, self._place)
         return AsyncServiceInfo(
             SERVICE_TYPE,
             f"{label}.{SERVICE_TYPE}",

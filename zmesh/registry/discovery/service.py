@@ -172,6 +172,7 @@ class Discovery:
         least_wait_s: float = 0.0,
         delays_mdns: bool = False,
         is_ephemeral: bool = False,
+        place: bytes = b"",
     ) -> None:
         """Create the discovery methods. ``Candidates`` explains ``dial``, ``forget`` and ``members``.
 
@@ -188,8 +189,10 @@ class Discovery:
             least_wait_s: The minimum for timeouts.
             delays_mdns: Whether mDNS starts only after ``MDNS_DELAY_S``.
             is_ephemeral: If true, mDNS announces the node like a client, so nobody keeps dialling it once it is gone.
+            place: Identifies the node's home, so that its copies announce themselves under other mDNS names.
         """
         self._own = own
+        self._place = place
         self._is_client = is_ephemeral or not registers
         self._listening = listening
         self._extra_addresses = listening.extra_addresses()
@@ -237,6 +240,7 @@ class Discovery:
             nearby=self._nearby,
             gone=self._candidates.remove,
             is_client=self._is_client,
+            place=self._place,
         )
 
     def _make_method(self, address: str, registers: bool) -> DiscoveryMethod:

@@ -31,6 +31,7 @@ from zmesh.base.records import (
     Unsigned,
 )
 from zmesh.errors import check
+from zmesh.registry.protocol.copies import HomeAnswer, HomeClaim
 
 if TYPE_CHECKING:
     import random
@@ -99,6 +100,7 @@ class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     rulings: Unsigned = 0
     question: RelayQuestion = RelayQuestion.NOTHING
     report: PathReport | None = None
+    home: HomeClaim | None = None
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -110,6 +112,10 @@ class Welcome(Struct, array_like=True, frozen=True, tag=17):
     # The request came from this address, as the answering node saw it.
     seen_at: Label = ""
     dial_back: DialBack | None = None
+    # Only a node with the keys of the dialler's machine answers its claim.
+    home: HomeAnswer | None = None
+    # A member elsewhere has the dialler's name, and so may be a copy of it.
+    namesake: Contact | None = None
 
 
 class Rejection(Struct, array_like=True, frozen=True, tag=18):
@@ -124,6 +130,9 @@ class Rejection(Struct, array_like=True, frozen=True, tag=18):
     # With the code "version", these give the protocol version and the name of the answering node.
     version: Count = 0
     node_id: Name | None = None
+    # These two fields are as in a ``Welcome``.
+    home: HomeAnswer | None = None
+    namesake: Contact | None = None
 
 
 class Enrol(Struct, array_like=True, frozen=True, tag=19):
@@ -242,8 +251,10 @@ MAX_LOST_ADDRESSES = 1024
 # Callers recognize these two reasons for a failed dial by their text.
 NO_ANSWER = "no answer"
 OWN_ADDRESS = "this node has the same address"
+# The code of a refusal because either node is a copy of a machine, or waits for one.
+COPIED_MACHINE = "copied_machine"
 # These refusals can end without any action by this node.
-TRANSIENT_REFUSALS = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
+TRANSIENT_REFUSALS = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked", COPIED_MACHINE))
 
 # A target is identified by a node's name, or by a seed's address.
 _Key = str | tuple[str, int]

@@ -23,7 +23,7 @@ changes nothing but the ``Neighbour`` that sent them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ from zmesh.errors import check
 from zmesh.registry.protocol.failure_detector import POLL_NUMBER, WATCHES_WITH_HEARTBEATS, FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
     WANTS_TO_JOIN,
+    CheckName,
     Heartbeat,
     HeartbeatAnswer,
     Hello,
@@ -48,6 +49,8 @@ from zmesh.registry.protocol.messages import (
     Records,
     Refutation,
     RulingUpdate,
+    SendToAll,
+    SendToNode,
     SuspectQuery,
     SuspicionNotice,
     ViewNotice,
@@ -431,6 +434,9 @@ class Membership:
             kind = IncidentKind.DUPLICATE_NAME
             reason = f"{sender} refused this node: a running node is already named {name}; choose another name"
         state.report(kind, source=sender, reason=reason)
+        contact = state.contact_of(sender)
+        if contact is not None and sender != name:
+            state.effects.append(CheckName(contact))
 
     def _on_record_request(self, sender: str, message: RecordRequest) -> None:
         self.records.on_request(sender, message)
@@ -525,6 +531,13 @@ class Membership:
             self._self_state.bumper.refused(above)
         return self._end()
 
+    def renumber(self, now: float, above: int) -> Sequence[MembershipEffect]:
+        """Take a higher incarnation, because the mesh lists a younger copy of this node with the one ``above``."""
+        self.begin(now)
+        if not self.has_left:
+            self._self_state.bumper.request_incarnation(above)
+        return self._end()
+
     def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
         """Spread rulings that were made on this machine, or that reached it other than by this protocol."""
         self.begin(now)
@@ -595,6 +608,26 @@ class Membership:
             self._announce_leave()
         self.has_left = True
         return self._end()
+
+    def withdraw(self, now: float, kept: Container[str]) -> Sequence[MembershipEffect]:
+        """Leave all members but the ``kept`` ones, and keep running. The node can later join the others again."""
+        self.begin(now)
+        state = self.state
+        self._self_state.bumper.expect_refusal()
+        others = {name: alive for name, alive in state.view.members.items() if name not in kept}
+        others.pop(state.own.node_id, None)
+        seeds = self._self_state.seeds
+        other_seeds = [name for name in seeds if name not in kept]
+        if self.has_left or not (others or other_seeds):
+            return self._end()
+        self._announce_leave()
+        goodbyes = [each for each in state.effects if isinstance(each, SendToNode) and each.to.node_id not in kept]
+        self._self_state.seeds = {name: contact for name, contact in seeds.items() if name in kept}
+        self._install([], [Removal(name, alive.incarnation, alive.life, ()) for name, alive in others.items()], "")
+        # No other node may hear of these removals, because each removed member would refute its own.
+        for name in others:
+            del state.gone[name], state.gone_at[name]
+        return [*goodbyes, *(each for each in self._end() if not isinstance(each, SendToNode | SendToAll))]
 
     def _announce_leave(self) -> None:
         """Send a signed ``Left`` to the view leaders, and to the other nodes that expect to hear from this one."""
@@ -826,6 +859,7 @@ class ViewMerger:
         """React to another node that uses this node's name."""
         state = self.state
         own = state.own
+        state.effects.append(CheckName(alive.contact))
         if alive.incarnation != own.incarnation:
             state.send_to(alive.contact, JoinRefusal("duplicate_name", own.incarnation))
             reason = f"another running node is also named {own.node_id}: rename one of them"

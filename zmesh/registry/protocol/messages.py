@@ -281,6 +281,12 @@ class ReportIncident(Struct, frozen=True, kw_only=True):
     reason: str
 
 
+class CheckName(Struct, frozen=True):
+    """Another process uses this node's name. A handshake with the node ``at`` shows whether that process is a copy."""
+
+    at: Contact
+
+
 class BumpIncarnation(Struct, frozen=True):
     """Request a higher incarnation, because the mesh has a departure of this node with the incarnation ``above``.
 
@@ -296,5 +302,13 @@ class RulingsChanged(Struct, frozen=True):
 
 
 MembershipEffect = (
-    SendToNode | SendToAll | ProbePort | NotifyMember | NotifyRecord | ReportIncident | BumpIncarnation | RulingsChanged
+    SendToNode
+    | SendToAll
+    | ProbePort
+    | NotifyMember
+    | NotifyRecord
+    | ReportIncident
+    | CheckName
+    | BumpIncarnation
+    | RulingsChanged
 )

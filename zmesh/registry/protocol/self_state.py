@@ -61,6 +61,12 @@ class IncarnationBumper:
         # This node has already requested an incarnation above this number.
         self._requested_above = 0
         self._believed_refusals = 0
+        self._has_withdrawn = False
+
+    def expect_refusal(self) -> None:
+        """Believe refusals even in company: this node has withdrawn with its siblings, and a copy uses their names."""
+        self._has_withdrawn = True
+        self._believed_refusals = 0
 
     def process_departure(self, gone: Departure) -> bool:
         """Process a departure of this node's name. Returns whether only a higher incarnation could overcome it."""
@@ -80,7 +86,8 @@ class IncarnationBumper:
 
         It is believed only while this node is alone, and has next to nothing to lose.
         """
-        is_believed = len(self.state.view) == 1 and self._believed_refusals < MAX_UNPROVED
+        is_alone = len(self.state.view) == 1 or self._has_withdrawn
+        is_believed = is_alone and self._believed_refusals < MAX_UNPROVED
         if not is_believed:
             return
         was_requested = self.request_incarnation(above)

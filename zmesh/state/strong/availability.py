@@ -148,6 +148,8 @@ class QuorumMonitor:
         self._is_checking = False
         self._has_check_failed = False
         self._next_check_at = 0.0
+        # Why this node must not use the store, whatever its voters do, or "".
+        self.suspension = ""
 
         # Since this time, the voters have been up, but too few of them have opened their replicas.
         self._unopened_since = inf
@@ -164,6 +166,8 @@ class QuorumMonitor:
     @property
     def absence(self) -> str:
         """Why the store cannot be used now, or "". The absence ends as soon as enough voters are up again."""
+        if self.suspension:
+            return self.suspension
         if self._has_check_failed:
             missing = self.missing()
             if missing:

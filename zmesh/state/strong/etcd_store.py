@@ -234,7 +234,7 @@ class EtcdStore(StrongStore):
 
     @property
     def absence(self) -> str:
-        return self._absence if self.gateway.is_failing else ""
+        return self._suspension or (self._absence if self.gateway.is_failing else "")
 
     async def check_until_answered(self) -> None:
         """Read with a generous timeout, so that an etcd that is only slow does not count as absent."""
@@ -258,6 +258,8 @@ class EtcdStore(StrongStore):
 
     async def _raise_if_still_absent(self) -> None:
         """Raise ``MinorityPartition`` if etcd is known to be absent, and a quick read confirms that."""
+        if self._suspension:
+            raise MinorityPartition.with_ending(self._suspension, "; nothing was changed")
         if absence := self.absence:
             try:
                 await self._ping(QUICK_CHECK_TIMEOUT_S)

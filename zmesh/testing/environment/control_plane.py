@@ -14,7 +14,7 @@ the set of members that it knows. ``base/records.py`` explains the signed statem
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, Final, Unpack
 
 from msgspec import Struct
@@ -24,13 +24,23 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
+from zmesh.node.control.copies import CopyGuard
 from zmesh.node.control.member_events import MemberNotices
-from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, StandingNotice
+from zmesh.registry.control_events import (
+    ControlNotice,
+    ExpelledNotice,
+    IncarnationNotice,
+    PeerNotice,
+    PolicyNotice,
+    StandingNotice,
+)
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
+from zmesh.registry.protocol.copies import Copies, Home, HomeAnswer, HomeClaim
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
     REPLACEABLE,
     BumpIncarnation,
+    CheckName,
     Heartbeat,
     MembershipEffect,
     MembershipMessage,
@@ -44,6 +54,7 @@ from zmesh.registry.protocol.messages import (
     SendToNode,
 )
 from zmesh.security.crypto.keys import fingerprint_of, z85_encode
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.testing.authority import SimulatedRulings
 from zmesh.testing.connections import Stream
 from zmesh.testing.world import Host, MachineProcess
@@ -82,6 +93,13 @@ def make_record(node_id: str, incarnation: int, address: str, version: int = 1) 
     )
 
 
+def home_of(host: Host) -> Home:
+    """The home of a simulated node. A host whose identity is another machine's name is a copy of that machine."""
+    machine = machine_of(host.identity)
+    place = hashlib.blake2b(machine_of(host.name).encode(), digest_size=12).digest()
+    return Home(place, (machine,), (key_of(machine),))
+
+
 def _initial_record(host: Host, incarnation: int, client: bool, zone: str) -> NodeRecord:
     """Return the record with which a simulated node starts. The node may change it before it joins."""
     record = make_record(host.identity, incarnation, host.address)
@@ -89,7 +107,7 @@ def _initial_record(host: Host, incarnation: int, client: bool, zone: str) -> No
     first_on_machine = host.world.machine(host.name)[0]
     if first_on_machine is not host:
         record = replace(record, machine=first_on_machine.address)
-    return replace(record, client=client, zone=zone)
+    return replace(record, client=client, zone=zone, place=home_of(host).place)
 
 
 class ControlFrame(Struct, frozen=True):
@@ -106,6 +124,12 @@ class SimulatedHandshake(Struct, frozen=True):
     wants_answer: bool
     # The sender passes on all rulings that it knows.
     rulings: tuple[bytes, ...]
+    # A request has a claim. An answer has the other fields, as a real ``Welcome`` or ``Rejection`` does.
+    claim: HomeClaim | None = None
+    home: HomeAnswer | None = None
+    namesake: Contact | None = None
+    is_rejection: bool = False
+    ended_incarnation: int = 0
 
 
 def is_control(message: Any) -> bool:
@@ -200,7 +224,7 @@ class ControlProcess(MachineProcess):
         self._notices = MemberNotices(
             self.addresses.route_of,
             self.addresses.fingerprint_of,
-            notify,
+            self.notify,
             lambda: not self.machine.view.is_small_mesh,
             lambda: len(self.machine.view),
         )
@@ -209,6 +233,12 @@ class ControlProcess(MachineProcess):
         self._waiting: dict[str, dict[str, ControlFrame]] = {}
         self._expelled: set[str] = set()
         self._reported_policy = rulings.policy()
+        process = host.random("process").getrandbits(63)
+        copies = Copies(host.now, home_of(host), self.node_id, process, settings.near.accuse_after_s)
+        self._copies = CopyGuard(copies, self, self.incidents, lambda: host.now)
+        self._is_round_scheduled = False
+        # While this node has withdrawn from the mesh, it exchanges messages only with these nodes.
+        self._only_peers: Container[str] | None = None
 
     def view(self) -> Iterable[str]:
         """Return the ids of the members that this node knows."""
@@ -230,7 +260,7 @@ class ControlProcess(MachineProcess):
             return
         if isinstance(message, SimulatedHandshake):
             self._receive_handshake(now, message)
-        elif message.node_id == self.node_id:
+        elif message.node_id == self.node_id and (self._only_peers is None or sender in self._only_peers):
             self.received += 1
             self.heard_ms[sender] = self.host.wall_ms
             decoded = decode_membership(message.data)
@@ -244,7 +274,7 @@ class ControlProcess(MachineProcess):
     def dial(self, addresses: Iterable[str]) -> None:
         """Start a handshake with the nodes at these addresses."""
         for address in addresses:
-            self.host.send(address, self._handshake(wants_answer=True))
+            self.host.send(address, replace(self._handshake(wants_answer=True), claim=self._copies.claim()))
 
     def find(self, node_id: str) -> None:
         """Look up a member's address, and report it to the rest of the node."""
@@ -281,20 +311,81 @@ class ControlProcess(MachineProcess):
         return SimulatedHandshake(self.machine.own.contact, wants_answer, self.rulings.data())
 
     def _receive_handshake(self, now: float, handshake: SimulatedHandshake) -> None:
-        contact = handshake.contact
+        handle = self._answer_request if handshake.wants_answer else self._accept_answer
+        is_accepted = handle(handshake)
+        self._schedule_round()
+        if not is_accepted:
+            return
+        # Rulings are applied before anything else from that node, which they may revoke.
+        self._announce_rulings(self.rulings.merge(handshake.rulings))
+        if not self.revocation_of(handshake.contact.node_id):
+            self.perform_all(self.machine.meet(now, handshake.contact))
+
+    def _answer_request(self, request: SimulatedHandshake) -> bool:
+        """Answer a node that has dialled this one, and return whether it is accepted."""
+        contact = request.contact
+        verdict = self._copies.handle_request(contact, request.claim)
+        is_accepted = not verdict.refusal and self._accepts_name(contact)
+        answer = replace(
+            self._handshake(wants_answer=False),
+            home=verdict.answer,
+            namesake=self.machine.state.namesake_of(contact),
+            is_rejection=not is_accepted,
+            ended_incarnation=0 if is_accepted or verdict.refusal else self.machine.ended_in(contact),
+        )
+        if is_accepted or answer.home or answer.namesake or answer.ended_incarnation:
+            self.host.send(contact.hosts[0], answer)
+        return is_accepted
+
+    def _accept_answer(self, answer: SimulatedHandshake) -> bool:
+        if not self._copies.handle_answer(answer.home, answer.namesake):
+            return False
+        if answer.ended_incarnation:
+            self.perform_all(self.machine.refused(self.host.now, answer.ended_incarnation))
+        return not answer.is_rejection and self._accepts_name(answer.contact)
+
+    def _accepts_name(self, contact: Contact) -> bool:
         refusal = self.machine.refuses(contact)
         # "" accepts the contact. "self" means that this node has dialled itself, which is no incident.
         if refusal not in ("", "self"):
             reason = f"a second node named {contact.node_id}"
             self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
-        if refusal:
-            return
-        if handshake.wants_answer:
-            self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
-        # Rulings are applied before anything else from that node, which they may revoke.
-        self._announce_rulings(self.rulings.merge(handshake.rulings))
-        if not self.revocation_of(contact.node_id):
-            self.perform_all(self.machine.meet(now, contact))
+        return not refusal
+
+    # -- copies of this machine: ``GuardedPlane`` ----------------------------------------------------------------------
+
+    def notify(self, notice: ControlNotice) -> None:
+        if isinstance(notice, PeerNotice):
+            self._copies.handle_member(notice.event)
+            self._schedule_round()
+        self._notify(notice)
+
+    def probe(self, contact: Contact) -> None:
+        self.dial(contact.hosts)
+
+    def renumber(self, above: int) -> None:
+        self.perform_all(self.machine.renumber(self.host.now, above))
+
+    def withdraw(self, siblings: Container[str]) -> None:
+        self._only_peers = None
+        self.perform_all(self.machine.withdraw(self.host.now, siblings))
+        self._only_peers = siblings
+
+    def rejoin(self) -> None:
+        """Talk to all nodes again. ``SimulatedDiscovery`` dials them."""
+        self._only_peers = None
+
+    def _schedule_round(self) -> None:
+        due = self._copies.next_deadline()
+        if due is not None and not self._is_round_scheduled:
+            self._is_round_scheduled = True
+            self.host.after(max(ROUND_TRIP_S, due - self.host.now), self._run_round)
+
+    def _run_round(self) -> None:
+        self._is_round_scheduled = False
+        if not self.machine.has_left:
+            self._copies.handle_timeout()
+            self._schedule_round()
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -325,6 +416,9 @@ class ControlProcess(MachineProcess):
                 self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
             case BumpIncarnation(above):
                 self._notify(IncarnationNotice(above))
+            case CheckName(at):
+                self._copies.suspect(at)
+                self._schedule_round()
             case RulingsChanged():
                 self._expel_revoked()
                 self._notify(StandingNotice())
@@ -345,6 +439,8 @@ class ControlProcess(MachineProcess):
 
     def send_to_member(self, to: Contact, message: MembershipMessage) -> None:
         """Send over a connection. Until it is open, messages wait."""
+        if self._only_peers is not None and to.node_id not in self._only_peers:
+            return
         address = to.hosts[0]
         frame = ControlFrame(to.node_id, encode_membership(message))
         stream = self._streams.get(address)

@@ -21,6 +21,7 @@ from zmesh.errors import KeystoreError, UsageError
 from zmesh.node.environment import CertificateIssuer, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.registry.control_events import ControlNotice
+from zmesh.registry.protocol.copies import Home
 from zmesh.security.auditing.log import AuditFiles, AuditWriter
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import Authority
@@ -44,6 +45,7 @@ from zmesh.testing.environment.control_plane import (
     ControlProcess,
     SimulatedControl,
     SimulatedSignatures,
+    home_of,
     is_control,
     key_of,
 )
@@ -147,6 +149,9 @@ class SimulatedHome:
         """Return the id of the Raft group, and the name of the node that creates the group."""
         return bytes.fromhex(self.identity.mesh_id), self._founder
 
+    def identify(self) -> Home:
+        return home_of(self._host)
+
     def idle_journals(self) -> Mapping[str, Path]:
         return {}
 
@@ -249,7 +254,8 @@ class SimulatedDiscovery:
             for name in dict.fromkeys((*self._seeds, *discovered)):
                 # ``Simulation.start`` gives a host named "desk/2" the address "desk.2".
                 address = name.replace("/", ".")
-                if address != self._host.address and name not in known:
+                is_unknown = name not in known or name == self._host.identity  # The host may be this one's original.
+                if address != self._host.address and is_unknown:
                     self._control.dial((address,))
             await asyncio.sleep(SEARCH_INTERVAL_S)
 

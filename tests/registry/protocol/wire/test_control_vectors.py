@@ -12,6 +12,7 @@ from tests.support.wire.vectors import accepted
 from zmesh.base.records import Contact
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.registry.protocol.codec import decode_handshake, decode_record, encode_handshake, encode_record
+from zmesh.registry.protocol.copies import Copies, Home
 from zmesh.registry.protocol.handshake import Enrol, HandshakeRequest, Welcome
 
 SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "02-control-plane.md").read_text(encoding="utf-8")
@@ -40,6 +41,16 @@ def test_the_typed_codec_reads_and_makes_it(name: str) -> None:
         assert encode_record(decode_record(frame)) == frame
     else:
         assert encode_handshake(decode_handshake(frame)) == frame
+
+
+def test_proofs_of_a_claim_and_of_its_answer_are_those_of_the_vectors() -> None:
+    request = decode_handshake(FRAMES["request-with-claim"])
+    answer = decode_handshake(FRAMES["rejection-copy"]).home
+    home = Home(b"\xaa" * 12, ("desk",), (bytes(range(32)),))
+    copies = Copies(0.0, home, "desk", process=7, dead_after_s=2.0)
+    assert copies.claim(2.0, request.contact) == request.home
+    assert copies.receive_answer(2.1, answer)
+    assert copies.waits_for(copies.oldest())
 
 
 def test_what_the_codec_reads_is_what_the_page_means() -> None:

@@ -7,6 +7,7 @@ without knowing who listens there. In an *enrolment*, a new machine redeems an i
 - ``server``: answers requests on this node's introduction port
 - ``client``: makes this node's handshakes with other nodes
 - ``versions``: reports the machines that run another version of zmesh
+- ``copy_probes``: dials the copies of this machine
 - ``sockets``: the connections on which handshake requests are sent
 - ``enrolment``: asks for this machine's first certificate, or for its renewal
 """

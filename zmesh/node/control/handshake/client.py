@@ -8,6 +8,7 @@ Even with a valid certificate, a node is refused if its version differs or its n
 
 - "version": the node runs another version of zmesh.
 - "self": the node has dialled its own address.
+- "copied_machine": either node is a copy of the other's machine, or waits for a copy of its own.
 - "duplicate_name": another running node has the name.
 - "superseded": the mesh knows a higher *incarnation* of the name. That number grows with each start of a node.
 
@@ -18,6 +19,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import endpoint_of, timeout_scale_of
 from zmesh.base.incidents import MAX_SOURCES, IncidentKind
@@ -26,12 +29,14 @@ from zmesh.base.records import Contact, addresses_of
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.context import ControlContext
+from zmesh.node.control.copies import CopyGuard
 from zmesh.node.control.handshake.sockets import DialFailure, HandshakeSockets
 from zmesh.node.control.handshake.versions import VersionMismatches
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import (
+    COPIED_MACHINE,
     OWN_ADDRESS,
     AdmissionDelay,
     CloseDial,
@@ -90,6 +95,7 @@ class HandshakeClient:
         membership: MembershipDriver,
         *,
         relays: RelayThread,
+        copies: CopyGuard,
         welcomed: Callable[[Welcome], None],
         find_direct_path: Callable[[Contact], None],
         is_informed: bool = True,
@@ -102,6 +108,7 @@ class HandshakeClient:
         with each welcome that this node accepts.
         """
         self._relays = relays
+        self._copies = copies
         self._welcomed = welcomed
         self._find_direct_path = find_direct_path
         self._admission_delay = AdmissionDelay(context.clock(), is_informed=is_informed)
@@ -207,6 +214,7 @@ class HandshakeClient:
             members.record.certificate,
             members.own_contact,
             members.rulings.digest,
+            home=self._copies.claim(),
         )
 
     # -- answers -------------------------------------------------------------------------------------------------------
@@ -219,21 +227,31 @@ class HandshakeClient:
         except ProtocolViolation as violation:
             self._report_and_end_dial(dial, address, IncidentKind(violation.reason), str(violation))
             return
-        if isinstance(answer, Welcome | Rejection) and answer.rulings:
+        if not isinstance(answer, Welcome | Rejection):
+            self._report_and_end_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
+            return
+        if answer.rulings:
             self._membership.learn_rulings(answer.rulings)
-        if isinstance(answer, Welcome):
+        if not self._copies.handle_answer(answer.home, answer.namesake):
+            self._on_copy(dial, address, is_copy=answer.home is not None)
+        elif isinstance(answer, Welcome):
             self._on_welcome(dial, address, answer)
-        elif isinstance(answer, Rejection) and answer.code == "self":
+        else:
+            self._on_rejection(dial, address, answer)
+
+    def _on_rejection(self, dial: int, address: _Address, answer: Rejection) -> None:
+        if answer.code == COPIED_MACHINE:
+            # The other node may wait for long, so no code is passed, and a seed is redialled with backoff.
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail)
+        elif answer.code == "self":
             self._end_dial(dial, OWN_ADDRESS, code="self")
-        elif isinstance(answer, Rejection) and answer.code == "superseded":
+        elif answer.code == "superseded":
             self._on_own_incarnation_refused(dial, address, answer)
-        elif isinstance(answer, Rejection) and answer.code == "version":
+        elif answer.code == "version":
             self._on_own_version_refused(dial, address, answer)
-        elif isinstance(answer, Rejection):
+        else:
             revoked = self._revoked_machine(answer.code, self._membership_protocol.own.certificate)
             self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code, revoked)
-        else:
-            self._report_and_end_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
     def _on_welcome(self, dial: int, address: _Address, welcome: Welcome) -> None:
         """Verify the node that has accepted this node's handshake. Then admit it, refuse it, or hold its welcome."""
@@ -285,6 +303,12 @@ class HandshakeClient:
         self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))
 
     # -- dials that fail -----------------------------------------------------------------------------------------------
+
+    def _on_copy(self, dial: int, address: _Address, *, is_copy: bool) -> None:
+        """End a dial to a copy, or any dial of a copy that waits. ``CopyGuard`` has reported the cause."""
+        self._just_reported.put(shown_address(*address), None)
+        # A seed may be the only way to the copy, as through a forwarded port, so it is redialled without backoff.
+        self._end_dial(dial, "this machine was copied", code=COPIED_MACHINE if is_copy else "")
 
     def _on_own_version_refused(self, dial: int, address: _Address, answer: Rejection) -> None:
         where = shown_address(*address)
@@ -377,6 +401,17 @@ class HandshakeClient:
             reason = self.mismatches.refuse(contact, version)
             return Rejection("version", reason, version=PROTOCOL_VERSION, node_id=self._membership.record.node_id)
         self.mismatches.resolve(contact)
+        verdict = self._copies.handle_request(contact, request.home)
+        if verdict.refusal:
+            return Rejection(COPIED_MACHINE, verdict.refusal, home=verdict.answer)
+        answer = self._accept_name(verified, request)
+        if answer is None:
+            return None
+        return replace(answer, home=verdict.answer, namesake=self._membership_protocol.state.namesake_of(contact))
+
+    def _accept_name(self, verified: VerifiedCertificate, request: HandshakeRequest) -> Welcome | Rejection | None:
+        """Admit a node, unless its name conflicts, or it must wait for the admission delay."""
+        contact = request.contact
         conflict = self._membership_protocol.refuses(contact)
         if conflict == "self":
             return Rejection("self", "that is this node's own address")

@@ -312,6 +312,10 @@ class HeldLeases:
         logger.warning("this node's locks, elections or session could not be renewed, and have expired: %s", why)
         self._drop(expired, f"its lease could not be renewed in time: {why}")
 
+    def drop_all(self, why: str) -> None:
+        """Give up all leases, as if they had been lost."""
+        self._drop(list(self._held), why)
+
     def _drop(self, lease_ids: list[int], why: str) -> None:
         """Forget lost leases, notify their holders, and report the named ones."""
         for lease_id in lease_ids:
@@ -330,7 +334,7 @@ class HeldLeases:
         """Stop renewing, and call ``lost`` for all leases."""
         self._revoker.is_closed = True
         self._names.clear()
-        self._drop(list(self._held), "it is shutting down")
+        self.drop_all("it is shutting down")
         await self._tasks.close()
 
 

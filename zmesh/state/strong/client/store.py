@@ -168,6 +168,10 @@ class StrongClient(StrongStore):
         """Why the store is known to be unavailable, or "" if it is not."""
         return self._quorum_monitor.absence
 
+    def suspend(self, reason: str) -> None:
+        self._quorum_monitor.suspension = reason
+        super().suspend(reason)
+
     @property
     def has_enough_voters(self) -> bool:
         return self._quorum_monitor.is_majority_running
