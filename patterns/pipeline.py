@@ -265,7 +265,7 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
             raise
 
     def _results(
-        self, source: _BlockingSource[Task], is_in_memory: bool, return_exceptions: bool
+        self, source: _BlockingSource, is_in_memory: bool, return_exceptions: bool
     ) -> Iterator[tuple[Task, Body]]:
         if not is_in_memory:
             source.start()
@@ -273,7 +273,7 @@ class Pipeline(_Pipeline[Value], StoppableHandle[TaskDone]):
             if done.number in self._unfinished:
                 yield self._finish(done, return_exceptions)
 
-    def _end_results(self, source: _BlockingSource[Task]) -> None:
+    def _end_results(self, source: _BlockingSource) -> None:
         try:
             self._abandon_unfinished()
         finally:
