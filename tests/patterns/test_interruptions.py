@@ -238,7 +238,7 @@ def sweep_server(
     scene.sweep(server, exchange)
 
 
-@pytest.mark.parametrize("settings", [{}, {"fair_queuing": True}])
+@pytest.mark.parametrize("settings", [{}, {"fair_queuing": False}])
 @pytest.mark.parametrize("transport", ["tcp", "ipc"])
 @pytest.mark.sweep
 def test_listening_server_sends_only_whole_replies(scene: Scene, transport: str, settings: dict[str, Any]) -> None:
