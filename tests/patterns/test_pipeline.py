@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -215,14 +214,15 @@ def test_every_waiting_result_is_yielded_before_the_next_read() -> None:
     results: list[bytes] = []
 
     def tasks() -> Iterator[bytes]:
-        yield from [b"1", b"2"]
+        yield from [b"1", b"2", b"3"]
         worker.send(b"\x01")
         for _ in range(2):
             worker.send_multipart(receive_command(worker))
-        while pipeline._machine.statistics().replies < 2:
-            worker.recv()
-        yield b"3"
+        # The third task shows that the pipeline has the second result.
+        third = receive_command(worker)
+        yield b"4"
         assert results == [b"1", b"2"]
+        worker.send_multipart(third)
         worker.send_multipart(receive_command(worker))
 
     with (
@@ -231,7 +231,7 @@ def test_every_waiting_result_is_yielded_before_the_next_read() -> None:
     ):
         for task, _ in pipeline.results(tasks()):
             results.append(task)  # The source looks at the list meanwhile.
-    assert results == [b"1", b"2", b"3"]
+    assert results == [b"1", b"2", b"3", b"4"]
 
 
 class Frontier(Iterator[bytes]):
@@ -272,18 +272,27 @@ def test_a_loop_may_remove_finished_tasks_from_a_collection(kind: type, is_async
     assert not pending
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_the_result_of_a_task_that_exceeds_work_s_counts(workers: int) -> None:
-    def handle(frames: list[bytes]) -> list[bytes]:
-        while not pipeline._machine.statistics().workers_lost:
-            time.sleep(0.01)
-        return frames
+def test_the_result_of_a_task_that_exceeds_work_s_counts() -> None:
+    is_first = threading.Lock()
+    is_reassigned = threading.Event()
+    has_result = threading.Event()
 
-    with Pipeline(ANYWHERE, work_s=0.1, tries=100, pulse=Pulse(0.05, PATIENCE_S)) as pipeline, ExitStack() as stack:
-        for _ in range(workers):
-            stack.enter_context(worker_of(pipeline.endpoint(), handle))
-        assert list(pipeline.results([b"slow"])) == [(b"slow", [b"slow"])]
-        assert list(pipeline.results([b"next"])) == [(b"next", [b"next"])]
+    def handle(frames: list[bytes]) -> bytes:
+        if is_first.acquire(blocking=False):
+            is_reassigned.wait(PATIENCE_S)
+            return b"late"
+        is_reassigned.set()
+        has_result.wait(PATIENCE_S)
+        return b"second"
+
+    with (
+        Pipeline(ANYWHERE, work_s=0.1, tries=100, pulse=Pulse(0.05, PATIENCE_S)) as pipeline,
+        worker_of(pipeline.endpoint(), handle),
+        worker_of(pipeline.endpoint(), handle),
+    ):
+        results = list(pipeline.results([b"slow"]))
+        has_result.set()
+    assert results == [(b"slow", [b"late"])]
 
 
 @pytest.mark.parametrize("codec", [None, "msgpack"])

@@ -193,26 +193,31 @@ def test_a_blocking_server_skips_a_client_that_has_given_up_during_its_handler()
 
 
 @pytest.mark.parametrize("kind", ["LazyPirate", "Shared", "Freelance"])
-@pytest.mark.parametrize("timeout_s", [0.3, 600.0], ids=["times out", "is cancelled"])
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["times out", "is cancelled"])
 @on_event_loop
-async def test_a_client_that_stays_open_withdraws_the_request_that_it_has_given_up(kind, timeout_s):
-    handled = []
-
-    async with patterns.AsyncFreelanceServer(ANY_PORT) as server:
+async def test_a_client_that_stays_open_withdraws_the_request_that_it_has_given_up(kind, is_cancelled, caplog):
+    async with AsyncExitStack() as stack:
+        server = await stack.enter_async_context(patterns.AsyncFreelanceServer(ANY_PORT, waiting=2))
+        # In a full queue, the count of dropped requests shows each arrival.
+        bare = stack.enter_context(raw_socket(zmq.DEALER, connect=server.endpoint()))
+        for _ in range(3):
+            bare.send_multipart([b"", b"x"])
+        await until(server.dropped, "the queue is full")
         endpoint = [server.endpoint()] if kind == "Freelance" else server.endpoint()
-        async with getattr(patterns, f"Async{kind}Client")(endpoint, timeout_s=timeout_s) as client:
-            asking = asyncio.create_task(client.request(b"given up"))
-            await until(lambda: server._machine.queue.unanswered, "the request has arrived")
-            if timeout_s < 1:
-                await asyncio.wait([asking])
-                assert isinstance(asking.exception(), RequestTimeout)
-            else:
-                await cancel_and_wait([asking])
-            await until(lambda: not server._machine.queue.unanswered, "the request is skipped")
-            serving = asyncio.create_task(server.serve(lambda frames: handled.extend(frames) or frames))
-            assert await client.request(b"next") == [b"next"]
-            await cancel_and_wait([serving])
-    assert set(handled) == {b"next"}
+        client = getattr(patterns, f"Async{kind}Client")(endpoint, timeout_s=600.0 if is_cancelled else 2.0, tries=1)
+        await stack.enter_async_context(client)
+
+        asking = asyncio.create_task(client.request(b"given up"))
+        await until(lambda: server.dropped() >= 2, "the request has arrived")
+        if is_cancelled:
+            await cancel_and_wait([asking])
+        else:
+            with pytest.raises(RequestTimeout):
+                await asking
+        await until(lambda: "skipped 1 request(s)" in caplog.text, "the request is skipped")
+
+        stack.push_async_callback(cancel_and_wait, [asyncio.create_task(server.serve(list))])
+        assert await client.request(b"next") == [b"next"]
 
 
 def test_a_bare_server_gets_the_requests_that_a_shared_client_has_submitted_before_closing():
