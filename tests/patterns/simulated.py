@@ -77,7 +77,7 @@ class PatternProcess(Process):
         elif name not in self.connected:
             self._known[message.identity] = None
             self.perform(self.machine.receive(now, name, [message.identity, *message.frames]))
-        elif message.identity == self._identity(name):
+        elif message.identity == self.routing_id_of(name):
             self.perform(self.machine.receive(now, name, list(message.frames)))
 
     def handle_timeout(self, now: float) -> None:
@@ -112,7 +112,7 @@ class PatternProcess(Process):
             return
         if effect.socket in self.connected:
             address, socket = self.connected[effect.socket]
-            self.host.send(address, Packet(socket, self._identity(effect.socket), tuple(effect.frames)))
+            self.host.send(address, Packet(socket, self.routing_id_of(effect.socket), tuple(effect.frames)))
             return
         identity, *frames = effect.frames
         if identity in self._known:
@@ -120,7 +120,7 @@ class PatternProcess(Process):
         else:
             self.perform(self.machine.unsent(self.host.now, effect.socket, effect.frames))
 
-    def _identity(self, name: str) -> bytes:
+    def routing_id_of(self, name: str) -> bytes:
         return f"{self.host.name}/{name}/{self.host.run}/{self._openings[name]}".encode()
 
 

@@ -69,10 +69,10 @@ class Client(PatternProcess):
             is_up = self.host.world.hosts[host].process is not None
             self.machine.update_health(socket, ConnectionHealth(is_up, self._ended_at[socket]))
 
-    def _identity(self, name):
+    def routing_id_of(self, name):
         # A zmesh client's routing id has this prefix, and the simulator takes the host's name from the same place.
         assert self.host.name.encode().startswith(ACCEPTS_ERRORS)
-        return super()._identity(name)
+        return super().routing_id_of(name)
 
 
 class Server(PatternProcess):
