@@ -124,8 +124,11 @@ class SimulatedHandshake(Struct, frozen=True):
     wants_answer: bool
     # The sender passes on all rulings that it knows.
     rulings: tuple[bytes, ...]
-    # A request has a claim. An answer has the other fields, as a real ``Welcome`` or ``Rejection`` does.
+    # Only a request has this field and the next.
     claim: HomeClaim | None = None
+    # Only a copy or its original is told in which incarnation its name has ended. Others learn it from a view.
+    is_copied: bool = False
+    # An answer has the remaining fields, as a real ``Welcome`` or ``Rejection`` does.
     home: HomeAnswer | None = None
     namesake: Contact | None = None
     is_rejection: bool = False
@@ -273,8 +276,10 @@ class ControlProcess(MachineProcess):
 
     def dial(self, addresses: Iterable[str]) -> None:
         """Start a handshake with the nodes at these addresses."""
+        is_copied = self.host.name != self.node_id or IncidentKind.COPIED_MACHINE in self.incidents.counts()
+        request = replace(self._handshake(wants_answer=True), claim=self._copies.claim(), is_copied=is_copied)
         for address in addresses:
-            self.host.send(address, replace(self._handshake(wants_answer=True), claim=self._copies.claim()))
+            self.host.send(address, request)
 
     def find(self, node_id: str) -> None:
         """Look up a member's address, and report it to the rest of the node."""
@@ -331,8 +336,9 @@ class ControlProcess(MachineProcess):
             home=verdict.answer,
             namesake=self.machine.state.namesake_of(contact),
             is_rejection=not is_accepted,
-            ended_incarnation=0 if is_accepted or verdict.refusal else self.machine.ended_in(contact),
         )
+        if request.is_copied and not (is_accepted or verdict.refusal):
+            answer = replace(answer, ended_incarnation=self.machine.ended_in(contact))
         if is_accepted or answer.home or answer.namesake or answer.ended_incarnation:
             self.host.send(contact.hosts[0], answer)
         return is_accepted
