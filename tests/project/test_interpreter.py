@@ -67,8 +67,9 @@ def found_outside(module: str, patterns: tuple[str, ...]) -> dict[str, list[str]
 
 def test_one_module_has_all_patches() -> None:
     found = found_outside("patches.py", PATCHES)
-    # This line opens a standard stream that the program's parent has closed.
-    assert [line[:18] for line in found.pop("tools/framework/console.py")] == ["setattr(sys, name,"]
+    # These lines open a standard stream that the program's parent has closed.
+    lines = found.pop("tools/framework/console.py")
+    assert [line[:18] for line in lines] == ["setattr(sys, name,", 'setattr(sys, f"__{']
     assert found == {}
 
 

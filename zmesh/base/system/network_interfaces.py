@@ -32,6 +32,8 @@ MULTICAST: Final = 0x1000 if sys.platform == "linux" else 0x8000
 SIOCGIFFLAGS: Final = 0x8913 if sys.platform == "linux" else 0xC0206911
 # A ``struct ifreq``, with the interface's name and its flags.
 _FLAGS_REQUEST: Final = struct.Struct("16sH22x")
+# This socket option of Linux has no name in Python.
+IP_MULTICAST_ALL: Final = 49
 # A Mac uses interfaces with these prefixes for AirDrop and for its own chips.
 APPLE_INTERNAL_PREFIXES: Final = ("awdl", "llw", "anpi")
 
@@ -130,6 +132,17 @@ def _is_unavailable(family: socket.AddressFamily, address: tuple[str | int, ...]
         # Any other error says nothing about the address.
         return error.errno == errno.EADDRNOTAVAIL or isinstance(error, MissingRight)
     return False
+
+
+def ignore_other_interfaces(receiver: socket.socket) -> None:
+    """Receive multicast only from the interfaces on which this socket has joined the group.
+
+    By default, Linux also delivers it from those on which another program has joined.
+    """
+    if sys.platform == "linux":
+        # Some sandboxes lack the option.
+        with suppress(OSError):
+            receiver.setsockopt(socket.IPPROTO_IP, IP_MULTICAST_ALL, 0)
 
 
 class InterfaceChanges:

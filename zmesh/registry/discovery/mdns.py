@@ -32,10 +32,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import socket
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -46,7 +43,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.process.forks import socket_owners
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import MAX_HOSTS
-from zmesh.base.system.network_interfaces import InterfaceAddress, list_addresses
+from zmesh.base.system.network_interfaces import InterfaceAddress, ignore_other_interfaces, list_addresses
 from zmesh.registry.discovery.addresses import (
     Announcement,
     AnnouncementTracker,
@@ -84,8 +81,6 @@ GOODBYE_PAUSE_S = 0.005
 QUERY = 0
 PTR = 12
 INTERNET = 1
-# This socket option of Linux has no name in Python.
-IP_MULTICAST_ALL = 49
 
 # Zeroconf raises ``RuntimeError`` if there is no network interface.
 _FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)
@@ -219,7 +214,9 @@ class MdnsDiscovery:
         if not instance.engine.senders:
             raise RuntimeError("no network interface supports multicast")
         if not self._lan_interfaces():
-            _ignore_other_interfaces(instance)
+            # Zeroconf would answer queries from the LAN by unicast, and so send loopback addresses there.
+            for reader in instance.engine.readers:
+                ignore_other_interfaces(reader.sock)
         # ``cooperating_responders`` skips the check whether the name is taken, which takes 0.7 s. The check is
         # unnecessary, because the name contains a hash of the mesh, the node and its home's place.
         self._track_repetitions(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
@@ -393,19 +390,6 @@ def _choose_interfaces(hosts: Sequence[str]) -> list[InterfaceAddress]:
     if not chosen:
         raise RuntimeError("this machine has no network interface with an address")
     return list(chosen.values())
-
-
-def _ignore_other_interfaces(instance: zeroconf.Zeroconf) -> None:
-    """Receive multicast only from the interfaces on which ``instance`` has joined the group.
-
-    By default, Linux also delivers it from those on which another program has joined. Zeroconf would answer those
-    queries by unicast, and so send loopback addresses to the LAN.
-    """
-    if sys.platform == "linux":
-        for reader in instance.engine.readers:
-            # Some sandboxes lack the option.
-            with suppress(OSError):
-                reader.sock.setsockopt(socket.IPPROTO_IP, IP_MULTICAST_ALL, 0)
 
 
 async def _withdraw_announcement(instance: zeroconf.Zeroconf) -> None:
