@@ -26,7 +26,7 @@ MAX_WAITING: Final = 10_000
 
 NOT_QUEUED: Final = (
     "%(owner)s dropped %(count)d message(s), because a worker was absent or too slow (last: %(worker)s): start the "
-    "workers first, or raise waiting="
+    "workers first, or raise waiting=, where 0 also removes the limit of 256 MiB"
 )
 LOST_WITH_CONNECTION: Final = (
     "%(owner)s dropped %(count)d queued message(s), because a worker disconnected (last: %(worker)s)"
@@ -56,8 +56,8 @@ class _BlackBoxReader(NamedListener):
             publishers: The address of a PUB socket, or a list of addresses.
             workers: One listening address for each worker's PULL socket.
             topics: The topic prefixes to subscribe to. The default matches every topic.
-            waiting: The maximum number of queued messages per worker. Further messages are dropped.
-            max_backlog_bytes: If given, the reader drops messages when it is this far behind, which bounds its memory.
+            waiting: At most this many messages, or 256 MiB, are queued per worker. 0 removes both limits.
+            max_backlog_bytes: The reader drops messages when it is this far behind, by default 256 MiB.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ options for the SUB socket.
             context: Your own ZeroMQ context. By default, this object creates one.

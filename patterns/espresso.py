@@ -71,7 +71,7 @@ class EspressoProxy(_EspressoProxy, BlockingService[None]):
     The proxy connects to one or several ``publishers``, and listens at ``subscribers``.
 
     ``options`` are for the sockets that listen, ``publisher_options`` for the one that connects.
-    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
+    The proxy drops messages when it is ``max_backlog_bytes`` behind its senders, by default 256 MiB.
     """
 
 

@@ -77,7 +77,7 @@ class LastValueCache(_LastValueCache, BlockingService[None]):
     subscribers at ``endpoint``, using ``options``. It caches up to ``max_topics`` topics. It also keeps ``kept_bytes``
     bytes of messages for retransmission.
 
-    With ``max_backlog_bytes``, the cache drops messages when it is that far behind, which bounds its memory.
+    The cache drops messages when it is ``max_backlog_bytes`` behind its publishers, by default 256 MiB.
     """
 
 

@@ -45,7 +45,7 @@ class _PlainPublisher(Listener[None]):
         Args:
             endpoint: An address, or a list of addresses.
             bind: Whether to listen at ``endpoint``. Pass False to connect to subscribers or to a proxy.
-            waiting: The maximum number of queued messages per subscriber. That subscriber misses further messages.
+            waiting: A subscriber misses messages while this many, or about 256 MiB, are queued for it.
             codec: How to encode the last frame: ``"json"``, ``"msgpack"``, a type, or ``Json(type)``.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.

@@ -10,19 +10,18 @@ blocking code and asyncio. Their ``_drive`` creates the *driver*, which connects
 
 from __future__ import annotations
 
-import math
 from typing import Final, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.patterns.machine.connections.backlog import held_bytes
-from zmesh.patterns.machine.connections.read_ahead import BEHIND, TOO_FAR_BEHIND
+from zmesh.patterns.machine.connections.read_ahead import TOO_FAR_BEHIND
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, RequestQueue
-from zmesh.patterns.machine.protocol import BACKLOG_BYTES, Effect, Frames, PatternMachine, SendMessage, Unread
-from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times
+from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, Effect, Frames, PatternMachine, SendMessage, Unread
+from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times, options_of
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 # The names of the sockets.
@@ -86,7 +85,7 @@ class PublicationProxy(_PublicationProxy, BlockingService[None]):
 
     PUB sockets connect to the address ``publishers``, and SUB sockets to the address ``subscribers``.
 
-    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
+    The proxy drops messages when it is ``max_backlog_bytes`` behind its senders, by default 256 MiB.
     """
 
 
@@ -148,8 +147,10 @@ class _RequestProxy(NamedListener):
     ) -> None:
         overload = OverloadOptions(fair_queuing, skip_disconnected)
         limit_bytes = backlog_limit_of(max_backlog_bytes)
+        has_default_limit = max_backlog_bytes is None and options_of(options).get(zmq.RCVHWM) != 0
+        waiting_bytes = MAX_QUEUE_BYTES if has_default_limit else limit_bytes
         self._machine = RequestProxyMachine(
-            waiting=waiting, waiting_s=waiting_s, overload=overload, limit_bytes=limit_bytes
+            waiting=waiting, waiting_s=waiting_s, overload=overload, limit_bytes=waiting_bytes
         )
         configs = {
             CLIENTS: SocketConfig(
@@ -186,7 +187,7 @@ class RequestProxy(_RequestProxy, BlockingService[None]):
     In that queue, clients take turns, and those of zmesh that have given up are skipped. ``fair_queuing`` and
     ``skip_disconnected`` change that.
 
-    With ``max_backlog_bytes``, the proxy drops messages when it is that far behind, which bounds its memory.
+    The proxy drops messages when it is ``max_backlog_bytes`` behind its senders, by default 256 MiB.
     """
 
 
@@ -229,7 +230,7 @@ class RequestProxyMachine(PatternMachine[None]):
         waiting: int = MAX_WAITING,
         waiting_s: float = WAITING_S,
         overload: OverloadOptions | None = None,
-        limit_bytes: float = math.inf,
+        limit_bytes: float = MAX_QUEUE_BYTES,
     ) -> None:
         check_counts(waiting=waiting)
         check_times(waiting_s=waiting_s)
@@ -309,5 +310,3 @@ class RequestProxyMachine(PatternMachine[None]):
             if not self._waiting.make_room(request.frames[0]):
                 return
         self._waiting.append(request)
-        if self._limit_bytes == math.inf and self._waiting.size_bytes >= BACKLOG_BYTES:
-            self.losses.warn(BEHIND, limit_mib=BACKLOG_BYTES // 2**20)

@@ -41,7 +41,7 @@ from zmesh.patterns.machine.protocol import (
     SendMessage,
     StateTable,
 )
-from zmesh.patterns.machine.settings import check_counts, check_times, endpoints_of, options_by_endpoint
+from zmesh.patterns.machine.settings import check_counts, check_times, endpoints_of, options_by_endpoint, options_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 MAX_DELAY_S: Final = 1.0
@@ -101,7 +101,7 @@ class _SnailPublisher(Listener[None]):
 class SnailPublisher(_SnailPublisher, BlockingHandle[None]):
     """Publishes timestamped messages at ``endpoint``.
 
-    At most ``waiting`` messages are queued for each subscriber. Further messages are dropped.
+    At most ``waiting`` messages, or about 256 MiB, are queued for each subscriber. Further messages are dropped.
     """
 
 
@@ -147,7 +147,11 @@ class _SnailSubscriber(Handle[TimedMessage]):
             endpoint_options: Further options for single endpoints, such as each publisher's CURVE key.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        self._machine = SnailSubscriberMachine(max_delay_s=max_delay_s, waiting=waiting, newest=newest)
+        # A blocking subscriber's unread messages wait in its driver, which has the same limit.
+        counts_bytes = isinstance(self, AsyncHandle) and not newest and options_of(options).get(zmq.RCVHWM) != 0
+        self._machine = SnailSubscriberMachine(
+            max_delay_s=max_delay_s, waiting=waiting, newest=newest, counts_bytes=counts_bytes
+        )
         self._codec = codec_of(codec, max_frame_bytes)
         self._is_newest = newest
         config = SocketConfig(
@@ -312,7 +316,14 @@ class PublisherClock:
 class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     """Detects a slow consumer. The caller must pass each message to ``take`` just before processing it."""
 
-    def __init__(self, *, max_delay_s: float = MAX_DELAY_S, waiting: int = MAX_WAITING, newest: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        max_delay_s: float = MAX_DELAY_S,
+        waiting: int = MAX_WAITING,
+        newest: bool = False,
+        counts_bytes: bool = False,
+    ) -> None:
         check_times(max_delay_s=max_delay_s)
         check_counts(waiting=waiting)
         self.state = STATES.first
@@ -321,6 +332,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._max_delay_s = max_delay_s
         self._max_waiting = waiting
         self._waiting = 0
+        self._counts_bytes = counts_bytes
+        self._waiting_bytes = 0
         self._oldest_since = 0.0  # The oldest unread message arrived at or before this time.
         # The keys are the random ids that publishers choose at each start. The oldest comes first.
         self._clocks: BoundedTable[bytes, PublisherClock] = BoundedTable(MAX_CLOCKS)
@@ -358,6 +371,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
             # The oldest unread message is already too old, so fail now instead of buffering more messages.
             self._die(SnailEvent.LATE, self._lateness(now - self._oldest_since))
             return []
+        if self._counts_bytes and not self._add_bytes(socket, message):
+            return []
         self._waiting += 1
         return [DeliverItem(message)]
 
@@ -367,15 +382,27 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     def overflowed(self, now: float, socket: str) -> list[Effect[TimedMessage]]:
         if self.state is SnailState.DEAD or self.skips_messages:
             return []
+        self._die_of_size(socket)
+        return [ReportError(self._too_slow())]
+
+    def _add_bytes(self, socket: str, message: TimedMessage) -> bool:
+        """Count an unread message, or give up and return False if there are too many bytes already."""
+        if self._waiting_bytes > self.backlog_bytes(socket):
+            self._die_of_size(socket)
+            return False
+        self._waiting_bytes += sum(map(len, message.frames))
+        return True
+
+    def _die_of_size(self, socket: str) -> None:
         limit_mib = self.backlog_bytes(socket) / 2**20
         self._die(SnailEvent.FULL, f"more than {limit_mib:.0f} MiB were queued (`waiting` raises this limit)")
-        return [ReportError(self._too_slow())]
 
     def interrupted(self, now: float, damage: Interruption) -> list[Effect[TimedMessage]]:
         """Count again. With ``newest``, replace a lost item, or its topic would never be delivered again."""
         queued = {(message.clock, message.frames[0]) for message in damage.unread}
         lost = [message for key, message in (self._newest or {}).items() if key not in queued]
         self._waiting = len(damage.unread) + len(lost)
+        self._waiting_bytes = sum(sum(map(len, message.frames)) for message in damage.unread)
         return [DeliverItem(message) for message in lost]
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
@@ -384,6 +411,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         Raises ``TooSlow`` if the message is more than ``max_delay_s`` late.
         """
         self._waiting -= 1
+        if self._counts_bytes:
+            self._waiting_bytes -= sum(map(len, message.frames))
         self._oldest_since = now
         if self._newest is not None:
             message = self._newest.pop((message.clock, message.frames[0]), message)
@@ -396,6 +425,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     def abandon(self, now: float, item: TimedMessage) -> list[Effect[TimedMessage]]:
         """Forget a queued message that will never be passed to ``take``."""
         self._waiting -= 1
+        if self._counts_bytes:
+            self._waiting_bytes -= sum(map(len, item.frames))
         if self._newest is not None:
             self._newest.pop((item.clock, item.frames[0]), None)
         return []

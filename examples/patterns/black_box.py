@@ -19,7 +19,7 @@ async def main() -> None:
     """Publish until each worker has seen two topics, and print the topics of each."""
     async with (
         AsyncSnailPublisher("tcp://127.0.0.1:*") as publisher,
-        AsyncBlackBoxReader(publisher.endpoint(), ["tcp://127.0.0.1:*"] * 2, max_backlog_bytes=2**25) as reader,
+        AsyncBlackBoxReader(publisher.endpoint(), ["tcp://127.0.0.1:*"] * 2) as reader,
     ):
         with zmq.Context() as context, context.socket(zmq.PULL) as ann, context.socket(zmq.PULL) as bob:
             seen = {ann: Counter[bytes](), bob: Counter[bytes]()}

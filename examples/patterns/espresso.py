@@ -17,9 +17,7 @@ async def main() -> None:
     """Publish until a message arrives, and print what the subscriber and the proxy's monitoring socket received."""
     async with (
         AsyncSnailPublisher("tcp://127.0.0.1:*") as publisher,
-        AsyncEspressoProxy(
-            publisher.endpoint(), "tcp://127.0.0.1:*", "tcp://127.0.0.1:*", max_backlog_bytes=2**25
-        ) as proxy,
+        AsyncEspressoProxy(publisher.endpoint(), "tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as proxy,
     ):
         with zmq.Context() as context, context.socket(zmq.SUB) as watcher:
             watcher.connect(proxy.endpoint("tap"))

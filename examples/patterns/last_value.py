@@ -18,7 +18,7 @@ async def main() -> None:
     """Publish the prices first, and then read the latest ones from the cache with a new subscriber."""
     with zmq.Context() as context, context.socket(zmq.XPUB) as source:
         source.bind(SOURCE)
-        async with AsyncLastValueCache([SOURCE], CACHE, max_backlog_bytes=2**25):
+        async with AsyncLastValueCache([SOURCE], CACHE):
             await asyncio.to_thread(source.recv)  # Wait until the cache has subscribed.
             for fish, price in ((b"cod", b"7"), (b"eel", b"9"), (b"cod", b"8")):
                 source.send_multipart([fish, price])

@@ -25,7 +25,7 @@ async def serve(context: zmq.asyncio.Context, endpoint: str, name: str) -> None:
 async def main() -> None:
     """Send six requests through the proxy."""
     with zmq.asyncio.Context() as context:
-        async with AsyncRequestProxy("tcp://127.0.0.1:*", "tcp://127.0.0.1:*", max_backlog_bytes=2**25) as proxy:
+        async with AsyncRequestProxy("tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as proxy:
             servers = [asyncio.create_task(serve(context, proxy.endpoint("servers"), name)) for name in ("one", "two")]
             async with AsyncLazyPirateClient(proxy.endpoint("clients")) as client:
                 for number in range(6):

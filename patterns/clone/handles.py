@@ -46,7 +46,7 @@ from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
-from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
 # The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
 MAX_QUEUED_UPDATES: Final = 100_000
@@ -336,6 +336,7 @@ def _server_sockets(endpoint: str, max_frame_bytes: int, options: Options | None
             options=options,
             defaults={zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED_UPDATES},
             limits_subscriber_queues=True,
+            queue_option=SNDHWM_OPTION,
         ),
         CHANGES: SocketConfig(
             zmq.SUB, bind=[changes], options=options, subscriptions=[b""], max_frame_bytes=max_frame_bytes

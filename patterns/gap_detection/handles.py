@@ -28,7 +28,7 @@ from zmesh.patterns.machine.codec import CodecChoice, Value, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, endpoints_of, options_by_endpoint, topics_of
-from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import SNDHWM_OPTION, STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
 # The publisher queues at most this many messages per subscriber, and drops the rest. The subscriber requests the
 # dropped messages later.
@@ -114,7 +114,14 @@ def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | Non
     ``XPUB_VERBOSE`` prevents that.
     """
     defaults: Options = {zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED}
-    return SocketConfig(zmq.XPUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes)
+    return SocketConfig(
+        zmq.XPUB,
+        bind=[endpoint],
+        options=options,
+        defaults=defaults,
+        max_frame_bytes=max_frame_bytes,
+        queue_option=SNDHWM_OPTION,
+    )
 
 
 class _NumberedSubscriber(Handle[Published | Missed], Generic[Value]):

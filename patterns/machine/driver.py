@@ -348,7 +348,7 @@ class Driver(ABC, Generic[Item]):
     def _forward_batch(self, source: PatternSocket, read_ahead: ReadAhead) -> bool:
         """Receive one batch on a proxy's socket, and read ahead if many messages are waiting."""
         receive = self._receive
-        has_limit = read_ahead.has_limit
+        checks_sizes = not read_ahead.is_rationed
         left = MESSAGES_PER_BATCH
         # The first message of each step reports any that were dropped before it, and tells the size of the others.
         while left > 0 and (message := receive(source, NOBLOCK)) is not None:
@@ -358,7 +358,7 @@ class Driver(ABC, Generic[Item]):
                     read_ahead.behind_since = None
                     return False
                 # A large message is a whole step, even if it follows small ones.
-                if has_limit and sum(map(len, message)) > STEP_BYTES:
+                if checks_sizes and sum(map(len, message)) > STEP_BYTES:
                     break
             left -= count
             try:
@@ -642,7 +642,7 @@ class Driver(ABC, Generic[Item]):
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
-        if self._configs[name].max_backlog_bytes not in (None, math.inf):
+        if self._configs[name].max_backlog_bytes is not None:
             self.losses.add(TOO_FAR_BEHIND, overflow.messages, limit=overflow.limit_bytes)
             self._machine.count_lost(name, overflow.messages)
         elif not self._machine.skips_messages:

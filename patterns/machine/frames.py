@@ -6,7 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 import zmq
 
@@ -136,7 +136,18 @@ class TornFlag:
     is_torn = False
 
 
-def sender_of(socket: zmq.Socket[bytes], flag: TornFlag) -> Callable[[Frames], None]:
+class ByteLimit(Protocol):
+    """What a sender needs of connections/send_queues.py."""
+
+    large_bytes: int
+    may_be_full: bool
+
+    def admits(self, frames: Frames) -> bool: ...
+
+    def send_last_frame(self, frames: Frames, message_bytes: int) -> None: ...
+
+
+def sender_of(socket: zmq.Socket[bytes], flag: TornFlag, limit: ByteLimit | None = None) -> Callable[[Frames], None]:
     """Return a function that sends a multipart message without blocking.
 
     If the message cannot be queued, the function raises ``ZMQError`` before it has sent any frame.
@@ -144,11 +155,20 @@ def sender_of(socket: zmq.Socket[bytes], flag: TornFlag) -> Callable[[Frames], N
     send: Callable[..., object] = super(zmq.Socket, socket).send
 
     def send_message(frames: Frames) -> None:
+        if limit is not None and limit.may_be_full and not limit.admits(frames):
+            return
+        message_bytes = 0
         try:
             for frame in frames[:-1]:
-                send(frame, SNDMORE_NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+                frame_bytes = len(frame)
+                message_bytes += frame_bytes
+                send(frame, SNDMORE_NOBLOCK, frame_bytes <= MAX_COPIED_BYTES)
             frame = frames[-1]
-            send(frame, NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+            frame_bytes = len(frame)
+            if limit is None or message_bytes + frame_bytes <= limit.large_bytes:
+                send(frame, NOBLOCK, frame_bytes <= MAX_COPIED_BYTES)
+            else:
+                limit.send_last_frame(frames, message_bytes + frame_bytes)
         except zmq.ZMQError:
             raise
         except BaseException:

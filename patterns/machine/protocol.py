@@ -111,6 +111,8 @@ class ConnectionHealth(NamedTuple):
 
 # In the blocking API, each socket buffers at most this many incoming bytes while the user's own code runs.
 BACKLOG_BYTES: Final = 32 * 1024 * 1024
+# A queue that drops messages at some length also drops them at about this size, and so does a proxy's backlog.
+MAX_QUEUE_BYTES: Final = 256 * 1024 * 1024
 
 
 class PatternMachine(Generic[Item]):
@@ -197,7 +199,7 @@ class PatternMachine(Generic[Item]):
         return BACKLOG_BYTES
 
     def reloads_when_disconnected(self, topic: bytes) -> bool:
-        """Whether a subscription shows that its subscriber recovers what it has missed. Only those are limited."""
+        """Whether a subscription shows that its subscriber recovers what it has missed. Only those are cut off."""
         return True
 
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:

@@ -47,7 +47,7 @@ def check_counts(**given: int) -> None:
 
 
 def backlog_limit_of(max_backlog_bytes: int | None) -> float:
-    """Check a proxy's argument ``max_backlog_bytes``, and return its limit, which is infinite for None."""
+    """Check a proxy's argument ``max_backlog_bytes``, and return it. Infinity stands for the default."""
     if max_backlog_bytes is None:
         return math.inf
     check_counts(max_backlog_bytes=max_backlog_bytes)

@@ -104,7 +104,7 @@ class SocketConfig:
     queue_option: str = ""
     # If true, this connecting socket sends replies. Unlike a client's requests, no caller learns of their loss.
     sends_replies: bool = False
-    # A proxy sets this on the sockets whose messages it forwards. With infinity, it only warns when it falls behind.
+    # A proxy sets this on the sockets whose messages it forwards. The user has chosen any finite value.
     max_backlog_bytes: float | None = None
 
     def __post_init__(self) -> None:
@@ -124,6 +124,11 @@ class SocketConfig:
     def detects_full_subscribers(self) -> bool:
         """Whether zmesh sets ``XPUB_NODROP``, without which ZeroMQ would drop messages for a full queue silently."""
         return self.publishes and bool(self.queue_option) and not (self.options or {}).get(zmq.XPUB_NODROP)
+
+    @property
+    def limits_queued_bytes(self) -> bool:
+        """Whether a full send queue drops messages, and the user has left its limit to zmesh."""
+        return (bool(self.queue_option) or self.kind == zmq.PUSH) and zmq.SNDHWM not in (self.options or {})
 
     @property
     def linger_s(self) -> float:

@@ -231,7 +231,7 @@ async def test_a_high_water_mark_of_the_user_replaces_the_limit_in_bytes() -> No
 
 
 @on_event_loop
-async def test_a_subscriber_that_would_not_reload_stays_connected_and_causes_a_warning(caplog) -> None:
+async def test_a_subscriber_that_would_not_reload_stays_connected() -> None:
     endpoint = free_endpoint_of_four()
     async with (
         AsyncCloneServer(endpoint) as server,
@@ -246,7 +246,6 @@ async def test_a_subscriber_that_would_not_reload_stays_connected_and_causes_a_w
             for _ in range(50):
                 await writer.set(b"/other/picture", bytes(2 * MIB))
             assert server.dropped() == 0
-    assert "a subscriber that would not reload" in caplog.text
 
 
 class StrictPublisher(PatternMachine[None]):

@@ -16,6 +16,7 @@ from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns import Certificate, Hub, PeerJoined, PeerLeft, PeerLost, PeerMessage, Pulse
 from zmesh.patterns.machine.connections.departures import DepartureTracker
 from zmesh.patterns.machine.connections.linger import LingerWatch
+from zmesh.patterns.machine.connections.open_connections import OpenConnections
 from zmesh.patterns.machine.loss_reporter import LossReporter
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
@@ -125,11 +126,12 @@ def test_closing_warns_if_a_bare_peer_has_not_taken_the_last_messages(caplog):
 @pytest.mark.skipif(not reports_unanswered_probes(), reason="the test needs the TCP counters of Linux")
 @pytest.mark.parametrize("has_left", [False, True])
 def test_closing_does_not_warn_of_a_peer_that_has_left_before_zeromq_noticed(has_left, caplog):
-    watch = LingerWatch(LossReporter(), "peer")
+    connections = OpenConnections()
+    watch = LingerWatch(connections, LossReporter(), "peer")
     with create_server(("127.0.0.1", 0)) as listener, create_connection(listener.getsockname()) as peer:
         accepted, _ = listener.accept()
         with accepted:
-            watch.receive_event(zmq.Event.ACCEPTED, accepted.fileno())
+            connections.receive_event(zmq.Event.ACCEPTED, accepted.fileno())
             if has_left:
                 peer.close()
                 assert select.select([accepted], [], [], PATIENCE_S)[0]

@@ -7,7 +7,6 @@ An object handles messages only during ``Scene.run_until``.
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -20,9 +19,8 @@ from tests.patterns.table import ANYWHERE, CALM, PATIENCE_S, echo
 from tests.support.real_meshes import until
 from zmesh.patterns import ConfigurationError, Limits
 from zmesh.patterns.binary_star import BinaryStarMachine
-from zmesh.patterns.machine.connections.backlog import Backlog, drain_thread, held_bytes
+from zmesh.patterns.machine.connections.backlog import Backlog, BacklogOverflow, drain_thread, held_bytes
 from zmesh.patterns.machine.connections.read_ahead import ReadAhead
-from zmesh.patterns.machine.loss_reporter import LossReporter
 from zmesh.patterns.machine.overload import OverloadOptions
 from zmesh.patterns.proxy import RequestProxyMachine
 
@@ -492,15 +490,26 @@ async def forward(scene, sender, receiver, messages):
 
 @both_forms
 @pytest.mark.parametrize("name", FORWARDERS)
-@pytest.mark.parametrize(("count", "warns"), [(30, False), (36, True)])
+@pytest.mark.parametrize(
+    ("count", "is_limited"),
+    [(36, True), pytest.param(300, True, marks=pytest.mark.slow), pytest.param(300, False, marks=pytest.mark.slow)],
+)
 @on_event_loop
-async def test_a_proxy_that_is_32_mib_behind_warns_and_drops_nothing(is_async, name, count, warns, caplog):
+async def test_by_default_a_proxy_drops_what_is_more_than_256_mib_behind(is_async, name, count, is_limited, caplog):
+    option = {"EspressoProxy": "publisher_options", "LastValueCache": "source_options"}.get(name, "options")
+    settings = {} if is_limited else {option: {zmq.RCVHWM: 0}}
+    if name == "BlackBoxReader":
+        settings["waiting"] = 0
     async with scene_of(is_async) as scene:
-        ends = await open_forwarder(scene, name)
-        scene.run_for_s = 0.01
-        assert await forward(scene, *ends, numbered(count, MIB)) == list(range(count))
+        ends = await open_forwarder(scene, name, **settings)
+        numbers = await forward(scene, *ends, numbered(count, MIB))
         await scene.close()
-    assert ["is 32 MiB behind" in line and "max_backlog_bytes=" in line for line in caplog.messages] == [True] * warns
+    assert numbers == sorted(numbers)
+    if is_limited and count > 256:
+        assert 255 <= len(numbers) < 270
+        assert "max_backlog_bytes=" in caplog.text
+    else:
+        assert (len(numbers), caplog.messages) == (count, [])
 
 
 @both_forms
@@ -565,14 +574,21 @@ async def test_a_proxy_continues_with_its_backlog_although_its_socket_is_empty(i
 
 def test_each_step_forwards_a_message_even_after_a_drop():
     with zmq.Context() as context, context.socket(zmq.SUB) as socket:
-        read_ahead = ReadAhead(socket, socket.recv_multipart, Backlog(MIB), MIB, LossReporter())
+        read_ahead = ReadAhead(socket, socket.recv_multipart, Backlog(MIB), list, is_rationed=False)
         assert [read_ahead.count_per_step(first) for first in ([bytes(MIB)], (), NEWS)] == [1, 2, 33]
 
 
-def test_without_a_limit_small_messages_are_read_ahead_only_after_two_seconds_and_then_not_again():
+def test_by_default_small_messages_are_read_ahead_only_after_two_seconds_or_at_the_limit():
+    waiting = [[bytes(MIB)]] * 5
+
+    def receive(flags):
+        if not waiting:
+            raise zmq.Again
+        return waiting.pop()
+
     with zmq.Context() as context, context.socket(zmq.SUB) as socket:
-        backlog = Backlog(math.inf)
-        read_ahead = ReadAhead(socket, lambda flags: [bytes(MIB)], backlog, math.inf, LossReporter())
+        backlog = Backlog(4 * held_bytes(waiting[0]))
+        read_ahead = ReadAhead(socket, receive, backlog, list, is_rationed=True)
         read_ahead.count_per_step(NEWS)
         # This time is in the future, so a busy machine does not use up the two seconds.
         read_ahead.behind_since = time.monotonic() + PATIENCE_S
@@ -580,24 +596,51 @@ def test_without_a_limit_small_messages_are_read_ahead_only_after_two_seconds_an
         assert not backlog
         read_ahead.behind_since = time.monotonic() - 2
         read_ahead.read()
-        assert backlog.size_bytes // MIB == 32
-        backlog.pop()
+        assert (backlog.size_bytes // MIB, waiting, read_ahead.is_rationed) == (4, [], False)
+        with pytest.raises(BacklogOverflow):
+            backlog.pop()
+        while backlog:
+            backlog.pop()
         read_ahead.read()
-        assert backlog.size_bytes // MIB == 31
+        assert read_ahead.is_rationed
+
+
+class Flood:
+    """Stands for a socket and its connection, on which four messages arrive while one is read."""
+
+    received_bytes = 0
+
+    def meters(self):
+        return [self]
+
+    def read(self):
+        return self
+
+    def receive(self, flags):
+        self.received_bytes += 4 * 10_000
+        return [bytes(10_000)]
+
+
+def test_what_arrives_during_a_long_read_counts_against_the_limit():
+    flood = Flood()
+    with zmq.Context() as context, context.socket(zmq.SUB) as socket:
+        read_ahead = ReadAhead(socket, flood.receive, Backlog(64 * MIB), flood.meters, is_rationed=False)
+        read_ahead.read()
+    assert 64 * MIB < flood.received_bytes < 80 * MIB
 
 
 @pytest.mark.parametrize("leaves_by", ["forwarding", "expiry"])
-@pytest.mark.parametrize(("limit_bytes", "kept"), [(math.inf, 33), (3 * MIB + 4000, 3)])
-def test_the_requests_that_wait_for_a_server_count_as_backlog(limit_bytes, kept, leaves_by, caplog):
-    proxy = RequestProxyMachine(limit_bytes=limit_bytes)
+@pytest.mark.parametrize(("settings", "kept"), [({}, 255), ({"limit_bytes": 3 * MIB + 4000}, 3)])
+def test_the_requests_that_wait_for_a_server_count_as_backlog(settings, kept, leaves_by, caplog):
+    proxy = RequestProxyMachine(**settings)
     for now in (0.0, 100.0):
-        for message in numbered(33, MIB):
+        for message in numbered(300, MIB):
             for effect in proxy.receive(now, "clients", message):
                 proxy.unsent(now, effect.socket, effect.frames)
         assert proxy.statistics().waiting == kept
         while proxy.handle_timeout(now + 60 if leaves_by == "expiry" else now):
             pass
-    assert proxy.statistics().dropped == proxy.losses.total == (66 if leaves_by == "expiry" else 66 - 2 * kept)
+    assert proxy.statistics().dropped == proxy.losses.total == (600 if leaves_by == "expiry" else 600 - 2 * kept)
     proxy.losses.flush()
     assert "max_backlog_bytes=" in caplog.text
 

@@ -32,6 +32,7 @@ MAX_DRAIN_S: Final = 0.5
 # Draining checks the limit and the clock after this many bytes.
 FILL_STEP_BYTES: Final = 128 * 1024
 FRAME_OVERHEAD_BYTES: Final = 64  # This is Python's memory overhead per frame.
+FRAME_HEADER_BYTES: Final = 2  # ZMTP puts at least this much before each frame.
 
 
 def held_bytes(message: Sequence[bytes]) -> int:
@@ -54,7 +55,7 @@ class Backlog:
     def __init__(
         self, limit_bytes: float, on_drop: Callable[[list[bytes] | MessageTooLarge], None] | None = None
     ) -> None:
-        self._limit_bytes = limit_bytes
+        self.limit_bytes = limit_bytes
         self._on_drop = on_drop
         self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # (message, size in bytes)
         self.size_bytes = 0
@@ -72,7 +73,7 @@ class Backlog:
             self.trim()
         return bool(self._entries)
 
-    def read(self, receive: Callable[[int], list[bytes]], step_bytes: int) -> bool:
+    def read(self, receive: Callable[[int], list[bytes]], step_bytes: float) -> bool:
         """Receive about ``step_bytes`` of messages, regardless of the limit. Returns whether more may be waiting."""
         append = self._entries.append
         until_bytes = self.size_bytes + step_bytes
@@ -97,13 +98,20 @@ class Backlog:
     def trim(self) -> int:
         """Drop the oldest messages that exceed the limit, and return their size in bytes."""
         former_bytes = self.size_bytes
-        while self.size_bytes > self._limit_bytes and len(self._entries) > 1:
+        while self.size_bytes > self.limit_bytes and len(self._entries) > 1:
             if self._on_drop is not None:
                 self._on_drop(self._entries[0][0])
             self.size_bytes -= self._entries[0][1]
             self._dropped += 1
             self._entries.popleft()
         return former_bytes - self.size_bytes
+
+    def memory_per_wire_byte(self) -> float:
+        """Return the ratio of memory to network traffic, for average messages with as many frames as the newest one."""
+        newest, _ = self._entries[-1]
+        frames = len(self._entries) * (len(newest) if isinstance(newest, list) else 1)
+        payload_bytes = max(self.size_bytes - frames * FRAME_OVERHEAD_BYTES, 0)
+        return self.size_bytes / (payload_bytes + frames * FRAME_HEADER_BYTES)
 
     def count_dropped_frames(self, frames: int) -> None:
         """Count frames that were dropped unread, as messages like the newest one. The backlog must not be empty."""
@@ -118,7 +126,7 @@ class Backlog:
         if self._dropped:
             dropped = self._dropped
             self._dropped = 0
-            raise BacklogOverflow(dropped, self._limit_bytes)
+            raise BacklogOverflow(dropped, self.limit_bytes)
         entry, size = self._entries.popleft()
         self.size_bytes -= size
         if isinstance(entry, MessageTooLarge):

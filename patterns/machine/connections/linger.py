@@ -12,8 +12,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-import zmq
-
+from zmesh.patterns.machine.connections.open_connections import OpenConnections
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.loss_reporter import LossReporter
@@ -40,23 +39,16 @@ class LingerWatch:
     ``receiver`` is the warning's word for the other end of a connection.
     """
 
-    def __init__(self, losses: LossReporter, receiver: str) -> None:
+    def __init__(self, connections: OpenConnections, losses: LossReporter, receiver: str) -> None:
         self._losses = losses
         self._receiver = receiver
-        self._connections: dict[int, TrafficMeter] = {}
+        self._connections = connections
         self._thread: threading.Thread | None = None
         self._has_ended = threading.Event()
 
-    def receive_event(self, event: int, descriptor: int) -> None:
-        """Process an event of the socket's monitor."""
-        if event in (zmq.Event.ACCEPTED, zmq.Event.CONNECTED):
-            self._connections[descriptor] = TrafficMeter(descriptor)
-        elif event == zmq.Event.DISCONNECTED:
-            self._connections.pop(descriptor, None)
-
     def start(self, linger_s: float) -> None:
         """Begin to watch. Call this just before closing the socket."""
-        connections = [meter for meter in self._connections.values() if meter.is_open()]
+        connections = self._connections.meters()
         # With 0, the user has asked to discard the queues. An unlimited period loses nothing.
         if linger_s in (0, math.inf) or not connections:
             return

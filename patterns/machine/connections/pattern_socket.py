@@ -24,12 +24,14 @@ from zmesh.patterns.machine.connections.departures import DepartureTracker
 from zmesh.patterns.machine.connections.linger import LingerWatch
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
+from zmesh.patterns.machine.connections.open_connections import OpenConnections
 from zmesh.patterns.machine.connections.outages import OutageWarner
 from zmesh.patterns.machine.connections.read_ahead import ReadAhead
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
+from zmesh.patterns.machine.connections.send_queues import PublisherQueues, SendQueues
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.subscriber_queues import SubscriberQueues
-from zmesh.patterns.machine.connections.traffic import PeerMeters
+from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
 from zmesh.patterns.machine.frames import (
     EVENTS,
     MAX_FRAME_BYTES,
@@ -44,7 +46,7 @@ from zmesh.patterns.machine.frames import (
     sender_of,
     with_routing_id,
 )
-from zmesh.patterns.machine.protocol import ConnectionHealth, Frames, PatternMachine, Progress
+from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, ConnectionHealth, Frames, PatternMachine, Progress
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, SocketConfig
 
@@ -100,6 +102,7 @@ class PatternSocket:
 
         # The monitor reports when connections open, fail and close.
         self._monitor: SocketMonitor | None = None
+        self._connections = OpenConnections()
         # The meters notice large messages in transit to and from a ROUTER's peers.
         self._peer_meters: PeerMeters | None = None
         # The stall detector closes accepted connections that take no data.
@@ -115,6 +118,8 @@ class PatternSocket:
         self._backlog: Backlog | None = None
         # A proxy also fills its backlog during a call, to learn how far it is behind.
         self.read_ahead: ReadAhead | None = None
+        # This limits the bytes in ZeroMQ's send queues.
+        self._send_queues: SendQueues | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
         self._losses = machine.losses
@@ -156,12 +161,15 @@ class PatternSocket:
         wants_linger_watch = is_server or config.publishes or config.sends_replies
         has_incoming_connections = any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind))
 
-        watches_peers = config.reports_departures or (wants_linger_watch and has_incoming_connections)
+        lists_connections = wants_linger_watch or config.max_backlog_bytes is not None
+        watches_peers = config.reports_departures or (lists_connections and has_incoming_connections)
         if watches_peers or wants_stall_detector or has_outgoing_connections:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
+        self._connections = OpenConnections()
         if wants_linger_watch and self._monitor is not None:
-            self._linger_watch = LingerWatch(self._losses, "subscriber" if config.publishes else "peer")
+            receiver = "subscriber" if config.publishes else "peer"
+            self._linger_watch = LingerWatch(self._connections, self._losses, receiver)
         # A user who sets ``IMMEDIATE`` has chosen what happens during an outage.
         drops_in_outages = (
             config.publishes and socket.get(zmq.IMMEDIATE) and zmq.IMMEDIATE not in (config.options or {})
@@ -175,9 +183,23 @@ class PatternSocket:
         elif needs_stall_limit:
             # Stalls cannot be detected here, so fall back on the kernel's own timeout.
             socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
+        self._send_queues = self._new_send_queues(socket)
+
+    def _new_send_queues(self, socket: Socket) -> SendQueues | None:
+        high_water_mark = int(socket.get(zmq.SNDHWM))
+        if not self.config.limits_queued_bytes or not high_water_mark:
+            return None
+        if not self.config.publishes:
+            return SendQueues(socket, high_water_mark)
+        # Without its connections, a publisher cannot tell when it is safe to change the high-water mark.
+        endpoints = [*endpoints_of(self.config.bind), *endpoints_of(self.config.connect)]
+        sees_connections = self._monitor is not None and not any(each.startswith("inproc:") for each in endpoints)
+        if not sees_connections:
+            return None
+        return PublisherQueues(socket, self._current_meters, self._machine)
 
     def _prepare_sending(self) -> None:
-        self._send_to_socket = sender_of(self.socket, self._torn_flag)
+        self._send_to_socket = sender_of(self.socket, self._torn_flag, self._send_queues)
         # A user who sets ``SNDHWM`` has chosen the limit of the subscribers' queues.
         if self.config.limits_subscriber_queues and zmq.SNDHWM not in (self.config.options or {}):
             queues = SubscriberQueues(self.socket, self._send_to_socket, self.read_events, self._machine)
@@ -209,18 +231,22 @@ class PatternSocket:
         self._receive_from_socket = self.receive
         self.wants_next_message = True
         limit_bytes = self.config.max_backlog_bytes
-        if limit_bytes is not None and limit_bytes < math.inf:
+        is_chosen = limit_bytes is not None and limit_bytes < math.inf
+        if limit_bytes is not None and is_chosen:
             self._backlog = Backlog(limit_bytes)
         # A user who sets ``RCVHWM`` has chosen the queue's limit, so no backlog is added to it.
         elif self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
             on_drop = self._note_dropped if self.config.has_workers else None
-            self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes, on_drop)
+            default_bytes = self._machine.backlog_bytes(self.name) if limit_bytes is None else MAX_QUEUE_BYTES
+            self._backlog = Backlog(default_bytes + 2 * excess_bytes, on_drop)
         elif self._machine.applies_backpressure:
             self.receive = self._receive_unless_full
         if limit_bytes is not None and self._backlog is not None:
-            self.read_ahead = ReadAhead(self.socket, self.receive, self._backlog, limit_bytes, self._losses)
+            self.read_ahead = ReadAhead(
+                self.socket, self.receive, self._backlog, self._current_meters, is_rationed=not is_chosen
+            )
 
     def _new_receiver(self, recent_senders: dict[bytes, int] | None) -> Callable[[int], list[bytes]]:
         """Return the fastest receive function that provides all that this socket needs."""
@@ -289,14 +315,17 @@ class PatternSocket:
                     observer.accepted(value)
                 elif event == zmq.Event.DISCONNECTED:
                     observer.closed(value)
-            if self._linger_watch is not None:
-                self._linger_watch.receive_event(event, value)
+            self._connections.receive_event(event, value)
             status = status_of(self._endpoint_statuses, address)
             if status is not None:
                 status.receive_event(event, value)
                 if event == zmq.Event.DISCONNECTED:
                     self._report_lost_connection()
             self.wants_next_message = True
+
+    def _current_meters(self) -> list[TrafficMeter]:
+        self.read_events()
+        return self._connections.meters()
 
     def is_connected(self) -> bool:
         """Whether at least one outgoing connection has completed its handshake and is still open."""
@@ -413,12 +442,11 @@ class PatternSocket:
 
     def handle_full_queue(self, frames: Frames) -> bool:
         """Buffer a message that ZeroMQ's queue has refused, or report its loss. Returns False if nobody gets it."""
+        if self.config.publishes:
+            return self._handle_full_subscriber(frames)
         if self._send_buffer is None:
             if self.config.queue_option:
                 self._losses.add(QUEUE_FULL, option=self.config.queue_option)
-            if self.config.detects_full_subscribers:
-                self._publish_to_others(frames)
-                return True
             return False
         if not self._send_buffer.is_empty:
             return False
@@ -426,6 +454,18 @@ class PatternSocket:
         if is_buffered:
             self._choose_sender()
         return is_buffered
+
+    def _handle_full_subscriber(self, frames: Frames) -> bool:
+        queues = self._send_queues if isinstance(self._send_queues, PublisherQueues) else None
+        if queues is not None and queues.send_with_more_room(self.send, frames):
+            return True
+        if queues is not None and queues.is_limited_by_bytes:
+            queues.count_loss()
+        elif self.config.queue_option:
+            self._losses.add(QUEUE_FULL, option=self.config.queue_option)
+        if self.config.detects_full_subscribers:
+            self._publish_to_others(frames)
+        return self.config.detects_full_subscribers
 
     def _publish_to_others(self, frames: Frames) -> None:
         """Send a message to the subscribers that have room.
@@ -513,7 +553,7 @@ class PatternSocket:
         self._maintain_connections()
         if self._backlog is None:
             return False
-        if self.read_ahead is not None and self.read_ahead.has_limit:
+        if self.read_ahead is not None and not self.read_ahead.is_rationed:
             self.fill_backlog()
         elif self._backlog.fill(self._receive_from_socket):
             self.receive = self._receive_from_backlog

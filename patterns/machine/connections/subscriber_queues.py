@@ -6,7 +6,6 @@ bytes that were published on the subscriber's topics, and the bytes that the ker
 
 from __future__ import annotations
 
-import select
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Any, Final
 
 import zmq
 
+from zmesh.patterns.machine.connections.open_connections import is_congested
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.frames import descriptor_of
 from zmesh.patterns.machine.protocol import Frames, PatternMachine
@@ -30,10 +30,6 @@ CURVE_BYTES: Final = 33
 TOO_FAR_BEHIND: Final = (
     "%(owner)s dropped the queued updates of %(count)d client(s), and disconnected them so that they reload, because "
     "%(host)s was more than %(limit_mib)d MiB behind: write less, or remove the limit with options={zmq.SNDHWM: 0}"
-)
-CANNOT_RELOAD: Final = (
-    "%(owner)s has queued more than %(limit_mib)d MiB for a subscriber that would not reload, and its memory grows: "
-    "use CloneClient there, or drop updates with options={zmq.SNDHWM: messages}"
 )
 
 
@@ -57,15 +53,9 @@ class _Subscriber:
         if counters is not None:
             self.queued_bytes = max(self.queued_bytes - (counters.sent_bytes - self._sent_bytes), 0)
             self._sent_bytes = counters.sent_bytes
-        elif self._is_writable():
+        elif not is_congested(self.meter):
             # Windows has no counters. There, the count restarts whenever the connection has room for more data.
             self.queued_bytes = 0
-
-    def _is_writable(self) -> bool:
-        with suppress(OSError, ValueError), self.meter.duplicate() as connection:
-            _, writable, _ = select.select([], [connection], [], 0)
-            return bool(writable)
-        return True
 
 
 class SubscriberQueues:
@@ -157,11 +147,7 @@ class SubscriberQueues:
         limit_bytes = self._machine.max_behind_bytes()
         for descriptor, subscriber in list(self._subscribers.items()):
             subscriber.measure(self._published_bytes)
-            if subscriber.queued_bytes <= limit_bytes:
-                continue
-            if not subscriber.can_reload:
-                self._machine.losses.warn(CANNOT_RELOAD, limit_mib=limit_bytes / 2**20)
-            else:
+            if subscriber.can_reload and subscriber.queued_bytes > limit_bytes:
                 self.closed(descriptor)
                 with suppress(OSError):  # The connection may have just ended.
                     host, _ = subscriber.meter.abort()
