@@ -128,10 +128,11 @@ def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger
 class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
     def _drive(self, machine: PatternMachine[None], configs: SocketConfigs, context: Context | None) -> None:
         super()._drive(machine, configs, context)
-        weakref.finalize(self, _flush_unclosed, self._driver, self._machine, min(self._linger_s, MAX_UNCLOSED_WAIT_S))
+        linger_s = min(self._linger_s, MAX_UNCLOSED_WAIT_S)
+        self._driver.flush_at_exit = weakref.finalize(self, _flush_unclosed, self._driver, self._machine, linger_s)
 
     def close(self) -> None:
-        """Wait up to a second until the sent messages have arrived, and close the socket."""
+        """Wait until the sent messages have arrived, while they move and for at most 30 s, and close the socket."""
         try:
             self._driver.flush(self._machine.begin_closing, self._machine.is_flushed, self._linger_s)
         finally:
@@ -176,8 +177,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
         driver = self._driver
         try:
             if driver.is_open:
-                driver.act(self._machine.begin_closing)
-                await driver.wait_until(self._machine.is_flushed, driver.deadline_after(self._linger_s))
+                await driver.flush(self._machine.begin_closing, self._machine.is_flushed, self._linger_s)
         finally:
             if driver.is_open:
                 driver.act(self._machine.leave)

@@ -16,6 +16,7 @@ child until ``_check_open`` has reopened the sockets.
 
 from __future__ import annotations
 
+import atexit
 import math
 import select
 import threading
@@ -29,12 +30,25 @@ from typing import Concatenate, Final, Generic, cast
 
 import zmq
 
+# This module stops releasing sent frames at exit. Importing it here makes it do so after ``_wait_at_exit``.
+import zmq.utils.garbage
+
 from zmesh.base.process.interruptions import call_uninterrupted
 from zmesh.base.process.locks import call_locked
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow, drain_thread
+from zmesh.patterns.machine.connections.closing import ClosingPeriod, release_queues
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
-from zmesh.patterns.machine.driver import CLOSED, ORDINARY_ERRORS, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
+from zmesh.patterns.machine.driver import (
+    CLOSED,
+    ORDINARY_ERRORS,
+    SAMPLE_INTERVAL_S,
+    Driver,
+    P,
+    close_sockets,
+    logger,
+    open_drivers,
+)
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
 from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.loss_reporter import LossReporter
@@ -145,6 +159,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self.is_stopped = False
         self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
         self._send_catches_up_at = 0.0  # Until this time, ``send`` need not do so again.
+        # If the program ends while this driver is open, this sends the messages that its machine still has.
+        self.flush_at_exit: Callable[[], object] | None = None
         self._create_process_state()
         uninterrupted(self._open)
 
@@ -203,7 +219,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Interrupt other threads' calls, and close the sockets.
 
         If given, ``farewell(now)`` returns the messages to send before closing, such as a worker's DISCONNECT. Closing
-        waits up to ``SocketConfig.linger_s`` for unsent messages.
+        lasts while data moves, and then waits up to ``SocketConfig.linger_s`` for unsent messages.
         """
         if not self.is_open and self._is_inherited:
             # This forked child has not opened sockets of its own. Keep it from doing so at a later call.
@@ -223,14 +239,37 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Do what is left of closing. After Ctrl-C, a second call continues the work of the first."""
         self.socket_lock.close()
         try:
+            period = self.begin_closing()
             if self.is_open and farewell is not None:
                 self.act(farewell)
+            sockets = self._awaited_sockets()
+            if sockets:
+                call_uninterrupted(partial(self._wait_while_sending, period, sockets), partial(period.limit_to, 0))
         finally:
             self._close_sockets()
         if self._context is not None:
             self._end_context()
         if self._wakeup is not None:
             uninterrupted(self._wakeup.close)
+
+    def wait_at_exit(self, period: ClosingPeriod) -> None:
+        """Wait while the data of a driver that was left open moves. The operating system then closes the sockets."""
+
+        def wait() -> None:
+            sockets = self._sending_sockets()
+            for socket in sockets:
+                if socket.config.has_chosen_linger:
+                    period.limit_to(socket.config.linger_s)
+            if sockets:
+                period.wait(sockets, shortens_linger=False)
+                release_queues(sockets)
+
+        if self.flush_at_exit is not None:
+            self.flush_at_exit()
+
+        # The lock keeps daemon threads from sending more.
+        if any(socket.must_deliver for socket in list(self._sockets.values())):
+            self.socket_lock.call(wait)
 
     def forget_after_fork(self) -> None:
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
@@ -407,6 +446,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         def hurry() -> None:
             nonlocal is_interrupted
             is_interrupted = True
+            self._has_seen_ctrl_c = True
             self.socket_lock.interrupt()
 
         work = partial(loop, until, lambda: is_interrupted or self.is_stopped)
@@ -468,13 +508,19 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``.
 
         Other threads' calls wait meanwhile, so that they cannot add messages to those that are being flushed.
+        This begins to close the driver, so ``timeout_s`` is extended while data moves.
         """
-        until = self.deadline_after(timeout_s)
+        timeout_at = self.deadline_after(timeout_s)
 
         def flush() -> None:
             if self.is_open and not is_done():
+                period = self.begin_closing()
                 self.act(begin)
-                while not is_done() and self._now() < until:
+                sockets = self._awaited_sockets()
+                while not is_done():
+                    until = max(timeout_at, period.deadline(sockets)) if sockets else timeout_at
+                    if self._now() >= until:
+                        return
                     self._wait(until, is_done)
 
         lock = self.socket_lock
@@ -625,7 +671,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         wake_at = min(wake_at, self._sampled_at + SAMPLE_INTERVAL_S)
         if lock.leader is None:
             self._polls_until = wake_at
-        for descriptor in lock.sleep(self._name_by_descriptor, max(wake_at - now, 0.0), is_done, self._has_work):
+        try:
+            signalled = lock.sleep(self._name_by_descriptor, max(wake_at - now, 0.0), is_done, self._has_work)
+        except KeyboardInterrupt:
+            self._has_seen_ctrl_c = True
+            raise
+        for descriptor in signalled:
             if self._needs_repair:  # Another thread was interrupted meanwhile.
                 return
             # Another thread or the previous message may have closed the socket.
@@ -810,6 +861,14 @@ def _send_accepted(
 ) -> list[SendMessage]:
     frames = accept(peer, body)
     return [SendMessage(socket, frames)] if frames else []
+
+
+@atexit.register
+def _wait_at_exit() -> None:
+    drivers = [driver for driver in open_drivers() if isinstance(driver, BlockingDriver)]
+    # The periods begin together, so that they do not add up.
+    for driver, period in [(driver, driver.begin_closing()) for driver in drivers]:
+        driver.wait_at_exit(period)
 
 
 def _item_or_raise(outcome: DeliverItem[Item] | ReportError) -> Item:

@@ -8,7 +8,8 @@ import re
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Generic, ParamSpec
 
@@ -18,6 +19,7 @@ from zmesh.base.system import raise_file_limit, register_at_fork
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, RequestTimeout, UsageError
 from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
+from zmesh.patterns.machine.connections.closing import ClosingPeriod, is_ending_normally
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.connections.read_ahead import STEP_BYTES, TOO_FAR_BEHIND, ReadAhead
 from zmesh.patterns.machine.frames import NOBLOCK, OversizedMessage, free_retired_frames
@@ -113,6 +115,9 @@ class Driver(ABC, Generic[Item]):
         self._oversized_at = -math.inf
         self._last_call_id = 0
         self._is_closing = False  # Only a blocking driver sets this.
+        self._closing_period: ClosingPeriod | None = None
+        # This is true once Ctrl-C has ended a wait of a blocking driver.
+        self._has_seen_ctrl_c = False
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         # This is true in a forked child if a socket binds. The child must not even take the parent's unread items.
         self.belongs_to_parent = False
@@ -492,6 +497,7 @@ class Driver(ABC, Generic[Item]):
             self._end_context()
             raise
         self._is_inherited = False
+        self._closing_period = None
         self._sampled_at = self._now()
         # Cancel the calls that were in progress at the fork. The returned effects are discarded, because they concern
         # the parent's connections.
@@ -565,13 +571,49 @@ class Driver(ABC, Generic[Item]):
     def _count_unfinished(self) -> None:
         self.losses.add(UNFINISHED, self._machine.count_unfinished(self._read_unread()))
 
-    def _close_sockets(self) -> None:
+    def begin_closing(self) -> ClosingPeriod:
+        """Return the time that closing may take. The first call must be on the user's thread, to see its exception."""
+        if self._closing_period is None:
+            self._closing_period = ClosingPeriod()
+        if self._has_seen_ctrl_c or self._needs_repair or not is_ending_normally():
+            self._closing_period.limit_to(0)
+        return self._closing_period
+
+    def _sending_sockets(self) -> list[PatternSocket]:
+        """Return the sockets that have peers, and must deliver their last messages."""
+        sockets = [socket for socket in self._sockets.values() if socket.must_deliver]
+
+        def read_events() -> None:
+            # Reading fails if the context has been terminated.
+            with suppress(zmq.ZMQError):
+                for socket in sockets:
+                    socket.read_events()
+
+        if sockets:
+            self._uninterrupted(read_events)
+        return [socket for socket in sockets if socket.send_positions()]
+
+    def _awaited_sockets(self) -> list[PatternSocket]:
+        """Return the sockets for which closing lasts while their data moves."""
+        if self.begin_closing().is_over:
+            return []
+        return [socket for socket in self._sending_sockets() if not socket.config.has_chosen_linger]
+
+    def _wait_while_sending(self, period: ClosingPeriod, sockets: list[PatternSocket]) -> None:
+        # A socket lingers in the background of the user's context, and its peer may be read only after ``close``.
+        period.wait(sockets, shortens_linger=self._given_context is None)
+
+    def _close_sockets(self, kept: Collection[PatternSocket] = ()) -> None:
+        """Close the sockets. Those in ``kept`` are only removed, and the caller closes them."""
         self._uninterrupted(self._count_unfinished)
         # Log while the sockets are still open, because a log handler may publish through this very object.
         self.losses.flush()
         for name, pattern_socket in list(self._sockets.items()):
+            if pattern_socket in kept:
+                self._remove_socket(name)
+                continue
             try:
-                pattern_socket.flush_for(pattern_socket.config.linger_s)
+                pattern_socket.flush_for(pattern_socket.linger_s)
             finally:
                 self._uninterrupted(partial(self._close_socket, name))
 
@@ -691,7 +733,7 @@ class _HandlerCall(Generic[Item]):
 def flush_and_close(socket: PatternSocket) -> None:
     """Close a socket. This blocks for up to its linger period if it has buffered messages."""
     try:
-        socket.flush_for(socket.config.linger_s)
+        socket.flush_for(socket.linger_s)
     finally:
         socket.close(None)
 
@@ -711,6 +753,10 @@ def _close_abandoned(owner: str, close: Callable[[], None], context: Context | N
     close()
     if context is not None:
         context.term()
+
+
+def open_drivers() -> list[Driver[Any]]:
+    return list(_open_drivers)
 
 
 def _forget_after_fork() -> None:

@@ -44,7 +44,10 @@ class BlockingHandle(Handle[Item]):
     _driver: BlockingDriver[Item]
 
     def close(self) -> None:
-        """Close the sockets. This waits up to a second, or ``zmq.LINGER``, for unsent messages."""
+        """Close the sockets, after sending the queued messages for as long as they move, but at most 30 s.
+
+        The limit is one second for a client, after an exception, and for a stalled peer. ``zmq.LINGER`` replaces both.
+        """
         self._driver.close()
 
     def __enter__(self) -> Self:

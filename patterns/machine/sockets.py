@@ -62,7 +62,8 @@ _DEFAULT_OPTIONS: Final[Options] = {
 STALL_TIMEOUT_MS: Final = 5000
 # Warnings name this as the limit of a send queue, unless the pattern has an argument for it.
 SNDHWM_OPTION: Final = "options={zmq.SNDHWM: messages}"
-# Closing waits this long for unsent messages. ZeroMQ's default has no limit, so a program could hang on exit.
+# A closed socket lingers this long. ZeroMQ's default has no limit, so a program could hang on exit. Before that, a
+# driver waits while data moves (connections/closing.py).
 LINGER_MS: Final = 1000
 # An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, handshakes can stall.
 # Its clients must time out first, because a handshake that the server closes looks like a wrong server key.
@@ -129,6 +130,10 @@ class SocketConfig:
     def limits_queued_bytes(self) -> bool:
         """Whether a full send queue drops messages, and the user has left its limit to zmesh."""
         return (bool(self.queue_option) or self.kind == zmq.PUSH) and zmq.SNDHWM not in (self.options or {})
+
+    @property
+    def has_chosen_linger(self) -> bool:
+        return zmq.LINGER in (self.options or {})
 
     @property
     def linger_s(self) -> float:

@@ -8,6 +8,7 @@ stalls.py          tells a slow reader from an unreachable host, and decides whe
 departures.py      finds the peers of a ROUTER whose connections have closed, without sending to them
 losses.py          counts the queued messages that are lost with a connection
 subscriber_queues.py  disconnects a subscriber that is too many bytes behind
+closing.py         lets closing last while data moves
 linger.py          reports the messages that are not sent before a socket closes
 outages.py         reports the messages that a publisher loses while it reconnects
 read_ahead.py      measures how far a proxy is behind its senders, and limits that

@@ -42,12 +42,15 @@ class LingerWatch:
     def __init__(self, connections: OpenConnections, losses: LossReporter, receiver: str) -> None:
         self._losses = losses
         self._receiver = receiver
+        self._total_s = 0.0
         self._connections = connections
         self._thread: threading.Thread | None = None
         self._has_ended = threading.Event()
 
-    def start(self, linger_s: float) -> None:
-        """Begin to watch. Call this just before closing the socket."""
+    def start(self, linger_s: float, waited_s: float = 0.0) -> None:
+        """Begin to watch. Call this just before closing the socket, whose driver has already waited ``waited_s``."""
+        # A wait takes no exact time, so the warning rounds it.
+        self._total_s = round(linger_s + waited_s) if waited_s else linger_s
         connections = self._connections.meters()
         # With 0, the user has asked to discard the queues. An unlimited period loses nothing.
         if linger_s in (0, math.inf) or not connections:
@@ -79,6 +82,7 @@ class LingerWatch:
             # The clock is read last, so a connection that ends with the period never counts as flushed.
             still_open = [meter for meter in connections if meter.is_open()]
             if time.monotonic() >= until:
-                self._losses.add_and_log(LINGER_EXPIRED, len(connections), receiver=self._receiver, linger_s=linger_s)
+                count = len(connections)
+                self._losses.add_and_log(LINGER_EXPIRED, count, receiver=self._receiver, linger_s=self._total_s)
                 return
             connections = still_open

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from socket import SHUT_RDWR
 from typing import Any, Final
 
 import zmq
@@ -24,7 +25,7 @@ from zmesh.patterns.machine.connections.departures import DepartureTracker
 from zmesh.patterns.machine.connections.linger import LingerWatch
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
-from zmesh.patterns.machine.connections.open_connections import OpenConnections
+from zmesh.patterns.machine.connections.open_connections import OpenConnections, is_congested
 from zmesh.patterns.machine.connections.outages import OutageWarner
 from zmesh.patterns.machine.connections.read_ahead import ReadAhead
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
@@ -123,6 +124,9 @@ class PatternSocket:
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
         self._losses = machine.losses
+        # Closing waits this long for unsent messages, after the driver has waited ``waited_s`` while they moved.
+        self.linger_s = config.linger_s
+        self.waited_s = 0.0
         # These two report the messages that are lost when the socket closes, and while a publisher reconnects.
         self._linger_watch: LingerWatch | None = None
         self._outage_warner: OutageWarner | None = None
@@ -146,6 +150,8 @@ class PatternSocket:
             time.sleep(REBIND_INTERVAL_S)
 
         self._torn_flag = TornFlag()
+        self.linger_s = self.config.linger_s
+        self.waited_s = 0.0
         self._prepare_sending()
         self._prepare_receiving()
 
@@ -282,8 +288,44 @@ class PatternSocket:
         if self._send_buffer is not None and linger_ms is None:
             self._send_buffer.discard()
         if self._linger_watch is not None and linger_ms is None:
-            self._linger_watch.start(self.config.linger_s)
+            self._linger_watch.start(self.linger_s, self.waited_s)
+        if linger_ms is None and self.linger_s < self.config.linger_s:
+            linger_ms = round(self.linger_s * 1000)
         self.socket.close(linger_ms)
+
+    @property
+    def must_deliver(self) -> bool:
+        """Whether nobody would learn of messages that closing loses. A client's caller does, from an exception."""
+        return self._linger_watch is not None or self._machine.is_two_way or self.has_buffered_messages
+
+    def send_positions(self) -> dict[Hashable, int]:
+        """Return numbers that rise by the bytes that leave: for each TCP connection, and for the socket's queues."""
+        positions: dict[Hashable, int] = {}
+        for meter in self._connections.meters():
+            counters = meter.read()
+            positions[meter] = 0 if counters is None else counters.sent_bytes
+        # This also shows the progress of large messages over ipc, and on a system without TCP counters.
+        if positions and self._send_queues is not None:
+            positions[self._send_queues] = -self._send_queues.queued_bytes()
+        if self._send_buffer is not None and (positions or self.has_buffered_messages):
+            positions[self._send_buffer] = -self._send_buffer.size_bytes
+        return positions
+
+    def is_backed_up(self, *, counts_kernel_queue: bool) -> bool:
+        """Whether messages may be waiting for a peer to take them."""
+        meters = self._connections.meters()
+        if self.has_buffered_messages or any(map(is_congested, meters)):
+            return True
+        readings = [meter.read() for meter in meters if counts_kernel_queue]
+        return any(counters is not None and counters.has_send_queue for counters in readings)
+
+    def disconnect_congested(self) -> bool:
+        """End the connections that have a queue, and return whether there were any. The kernel still sends its data."""
+        congested = list(filter(is_congested, self._connections.meters()))
+        for meter in congested:
+            with suppress(OSError), meter.duplicate() as connection:
+                connection.shutdown(SHUT_RDWR)
+        return bool(congested)
 
     def finish_lingering(self) -> None:
         """Wait for the warning about unsent messages, if there is one. The context must have been terminated."""

@@ -108,8 +108,8 @@ class ReadAhead:
         """Read until the socket is empty, or until it is clear that there is a flood."""
         backlog = self.backlog
         max_bytes = backlog.limit_bytes
-        if self._flood_ends_at_bytes < math.inf:
-            # Nothing is forwarded during a read, so a flood that continues must be noticed soon.
+        if self._may_ration and not self.is_rationed:
+            # Nothing is forwarded during a read, so after an overflow, the next flood must be noticed soon.
             max_bytes = min(max_bytes, backlog.size_bytes + 2 * FLOOD_BYTES)
         self._flood_ends_at_bytes = math.inf
         dropped_bytes = 0

@@ -42,7 +42,7 @@ class SendBuffer:
         self._limit_bytes = limit_bytes
         self._is_router = is_router
         self._queues: dict[bytes, deque[Frames]] = {}
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._bytes_by_peer: dict[bytes, int] = {}
 
     @property
@@ -67,10 +67,10 @@ class SendBuffer:
         size_bytes = held_bytes(frames)
         peer = frames[0] if self._is_router else b""
         peer_bytes = self._bytes_by_peer.get(peer, 0) + size_bytes
-        if self._size_bytes + size_bytes > self._limit_bytes and peer_bytes > self._share_bytes(peer):
+        if self.size_bytes + size_bytes > self._limit_bytes and peer_bytes > self._share_bytes(peer):
             self._losses.add(BUFFER_FULL, limit_mib=self._limit_bytes // 2**20)
             return False
-        self._size_bytes += size_bytes
+        self.size_bytes += size_bytes
         self._bytes_by_peer[peer] = peer_bytes
         self._queues.setdefault(peer, deque()).append(frames)
         return True
@@ -98,7 +98,7 @@ class SendBuffer:
             self._losses.add_and_log(NOT_FLUSHED, count)
         self._queues.clear()
         self._bytes_by_peer.clear()
-        self._size_bytes = 0
+        self.size_bytes = 0
 
     def _flush_peer(self, peer: bytes) -> None:
         queue = self._queues[peer]
@@ -112,7 +112,7 @@ class SendBuffer:
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
             size_bytes = held_bytes(queue.popleft())
-            self._size_bytes -= size_bytes
+            self.size_bytes -= size_bytes
             self._bytes_by_peer[peer] -= size_bytes
         del self._queues[peer]
         del self._bytes_by_peer[peer]
