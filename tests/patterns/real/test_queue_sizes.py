@@ -212,8 +212,13 @@ async def test_an_asyncio_snail_gives_up_at_the_same_size_as_a_blocking_one():
             while not first.done():
                 publisher.publish(TOPIC, b"probe")
                 await asyncio.wait([first], timeout=0.02)
-            for _ in range(20):
-                publisher.publish(TOPIC, bytes(4 * MIB))
-            await until(lambda: snail._machine.state.name == "DEAD", "the unread messages exceed the limit")
+
+            async def read_every_other_message():
+                for _ in range(100):
+                    publisher.publish(TOPIC, bytes(4 * MIB))
+                    publisher.publish(TOPIC, bytes(4 * MIB))
+                    await asyncio.sleep(5 * FRAME_INTERVAL_S)
+                    await snail.next()
+
             with pytest.raises(TooSlow, match="more than 32 MiB were queued"):
-                await snail.next()
+                await read_every_other_message()
