@@ -21,7 +21,7 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
 from zmesh.patterns.machine.overload import OverloadOptions, OverloadPolicy, RequestQueue
 from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, Effect, Frames, PatternMachine, SendMessage, Unread
-from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times, options_of
+from zmesh.patterns.machine.settings import backlog_limit_of, check_counts, check_times
 from zmesh.patterns.machine.sockets import SNDHWM_OPTION, Context, Options, SocketConfig
 
 # The names of the sockets.
@@ -145,10 +145,9 @@ class _RequestProxy(NamedListener):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        overload = OverloadOptions(fair_queuing, skip_disconnected)
+        overload = OverloadOptions(fair_queuing, skip_disconnected, options)
         limit_bytes = backlog_limit_of(max_backlog_bytes)
-        has_default_limit = max_backlog_bytes is None and options_of(options).get(zmq.RCVHWM) != 0
-        waiting_bytes = MAX_QUEUE_BYTES if has_default_limit else limit_bytes
+        waiting_bytes = overload.limit_bytes if max_backlog_bytes is None else limit_bytes
         self._machine = RequestProxyMachine(
             waiting=waiting, waiting_s=waiting_s, overload=overload, limit_bytes=waiting_bytes
         )

@@ -17,7 +17,7 @@ MESSAGE_OVERHEAD_BYTES: Final = 4096
 # A receiver grants new credit whenever its user has read this much.
 CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 4
 # A sender whose own inbox is full queues this much instead of waiting, because the other side may be waiting for it.
-MAX_QUEUE_BYTES: Final = 64 * 1024 * 1024
+MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
 # The limits on memory count each message as its size plus this much.
 MEMORY_OVERHEAD_BYTES: Final = 256
 
@@ -122,7 +122,7 @@ class HubSession:
     def queues_to_avoid_deadlock(self) -> bool:
         """Whether the other side has no credit until this side reads, and the queue has room for another message."""
         is_inbox_full = self.has_window and self.received_bytes - self.read_bytes >= WINDOW_BYTES
-        return is_inbox_full and self.queued_bytes(MEMORY_OVERHEAD_BYTES) < MAX_QUEUE_BYTES
+        return is_inbox_full and self.queued_bytes(MEMORY_OVERHEAD_BYTES) < MAX_QUEUED_BYTES
 
     def has_credit(self) -> bool:
         return self._sent_bytes < self._limit_bytes
@@ -177,12 +177,12 @@ class HubSession:
     def _may_exceed_credit(self) -> bool:
         """Whether to send one more window, because this side is closing and the previous window has arrived.
 
-        Only a queue within ``MAX_QUEUE_BYTES`` is sure to fit into the other side's inbox.
+        Only a queue within ``MAX_QUEUED_BYTES`` is sure to fit into the other side's inbox.
         """
         if not self.is_closing or self.unconfirmed or not self.queued:
             return False
         last_bytes = sum(map(len, self.queued[-1])) + MEMORY_OVERHEAD_BYTES
-        return self.queued_bytes(MEMORY_OVERHEAD_BYTES) - last_bytes < MAX_QUEUE_BYTES
+        return self.queued_bytes(MEMORY_OVERHEAD_BYTES) - last_bytes < MAX_QUEUED_BYTES
 
     def count_pending(self) -> int:
         """Return how many outgoing messages are not known to have arrived."""

@@ -17,13 +17,11 @@ from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.handlers import is_own_client
 from zmesh.patterns.machine.loss_reporter import LossReporter
-from zmesh.patterns.machine.protocol import Frames
+from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, Frames
 from zmesh.patterns.machine.request_ids import abandoned_ids, own_id
 from zmesh.patterns.machine.settings import options_of
 from zmesh.patterns.machine.sockets import Options
 
-# A queue is full once its requests take this much memory, however few they are.
-MAX_WAITING_BYTES: Final = 256 * 2**20
 # A few replies miss their clients whenever a client retries or exits. This many in a row cause a warning.
 MISSED_REPLIES_IN_A_ROW: Final = 10
 
@@ -79,7 +77,7 @@ class OverloadOptions:
     @property
     def limit_bytes(self) -> float:
         is_unlimited = (self.socket_options or {}).get(zmq.RCVHWM) == 0
-        return math.inf if is_unlimited else MAX_WAITING_BYTES
+        return math.inf if is_unlimited else MAX_QUEUE_BYTES
 
     def skips(self, client: bytes) -> bool:
         """Whether this client's requests are dropped when it disconnects."""
