@@ -17,7 +17,14 @@ TIMINGS = zmesh.Timings(suspect_after_s=3.0, dead_after_s=4.0, least_wait_s=30.0
 
 
 def clone(home: Path, target: Path) -> Path:
-    return Path(shutil.copytree(home, target, ignore=shutil.ignore_patterns("*.sock")))
+    """Copy the files and their modes. ``copytree`` would also copy extended attributes, and fail at a socket."""
+    for directory, _, names in home.walk():
+        copied = target / directory.relative_to(home)
+        copied.mkdir(mode=0o700)
+        for name in names:
+            if (directory / name).is_file():
+                shutil.copy(directory / name, copied)
+    return target
 
 
 async def acquire_in_another_task(lock: zmesh.Lock) -> None:
