@@ -12,12 +12,14 @@ class OpenConnections:
 
     def __init__(self) -> None:
         self._meters: dict[int, TrafficMeter] = {}
+        self.closed_count = 0
 
     def receive_event(self, event: int, descriptor: int) -> None:
         if event in (zmq.Event.ACCEPTED, zmq.Event.CONNECTED):
             self._meters[descriptor] = TrafficMeter(descriptor)
         elif event == zmq.Event.DISCONNECTED:
             self._meters.pop(descriptor, None)
+            self.closed_count += 1
 
     def meters(self) -> list[TrafficMeter]:
         return [meter for meter in list(self._meters.values()) if meter.is_open()]

@@ -202,7 +202,7 @@ class PatternSocket:
         sees_connections = self._monitor is not None and not any(each.startswith("inproc:") for each in endpoints)
         if not sees_connections:
             return None
-        return PublisherQueues(socket, self._current_meters, self._machine)
+        return PublisherQueues(socket, self._connections, self.read_events, self._machine)
 
     def _prepare_sending(self) -> None:
         self._send_to_socket = sender_of(self.socket, self._torn_flag, self._send_queues)

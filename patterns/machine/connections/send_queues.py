@@ -17,9 +17,8 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.patterns.machine.connections.open_connections import is_congested
-from zmesh.patterns.machine.connections.traffic import TrafficMeter
-from zmesh.patterns.machine.frames import MAX_COPIED_BYTES, NOBLOCK
+from zmesh.patterns.machine.connections.open_connections import OpenConnections, is_congested
+from zmesh.patterns.machine.frames import EVENTS, MAX_COPIED_BYTES, NOBLOCK
 from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, Frames, PatternMachine
 from zmesh.patterns.machine.sockets import Socket
 
@@ -34,6 +33,11 @@ TARGET_SHARE: Final = 0.8
 CAUGHT_UP_SHARE: Final = 0.1
 # ZeroMQ gets this long to empty the queues of subscribers that have caught up.
 CATCH_UP_S: Final = 0.02
+# ZeroMQ's threads need two exchanges to forget a closed connection. They get this many, with a pause after each.
+FORGET_ROUNDS: Final = 5
+FORGET_PAUSE_S: Final = 0.01
+# While connections keep closing, a publisher waits for that at most this often per message.
+MAX_FORGET_TRIES: Final = 3
 
 TOO_MANY_BYTES: Final = (
     "%(owner)s dropped at least %(count)d message(s), because a subscriber was too slow and about %(limit_mib)d MiB "
@@ -138,13 +142,17 @@ class PublisherQueues(SendQueues):
     def __init__(
         self,
         socket: Socket,
-        meters: Callable[[], list[TrafficMeter]],
+        connections: OpenConnections,
+        read_events: Callable[[], None],
         machine: PatternMachine[Any],
     ) -> None:
         self._highest_mark = int(socket.get(zmq.SNDHWM))
         super().__init__(socket, self._highest_mark)
         self._socket = socket
-        self._meters = meters
+        self._connections = connections
+        self._read_events = read_events
+        # ZeroMQ has finished with this many of the closed connections.
+        self._forgotten_count = 0
         self._machine = machine
         self._mark = min(FIRST_HIGH_WATER_MARK, self._highest_mark)
         # This is true from the first message that a subscriber misses until all subscribers have caught up.
@@ -164,6 +172,9 @@ class PublisherQueues(SendQueues):
     def send_with_more_room(self, send: Callable[[Frames], None], frames: Frames) -> bool:
         """Send a message that has found a queue full, if the limit allows. Otherwise the caller skips that queue."""
         while True:
+            if not self._forget_closed_connections():
+                self._is_skipping = True
+                return False
             # A new connection starts with the first mark, because ZeroMQ copies the options when the socket binds.
             self._socket.set(zmq.SNDHWM, self._mark)
             with suppress(zmq.Again):
@@ -172,6 +183,25 @@ class PublisherQueues(SendQueues):
             if not self._raise_mark():
                 self._is_skipping = True
                 return False
+
+    def _forget_closed_connections(self) -> bool:
+        """Return whether the mark may be set now. libzmq 4.3.5 crashes if it is set while a connection is half closed.
+
+        The monitor reports a closed connection before that state begins. The state begins and ends only during calls on
+        the socket, so make none between this method and setting the mark.
+        """
+        self._read_events()
+        for _ in range(MAX_FORGET_TRIES):
+            if self._forgotten_count == self._connections.closed_count:
+                break
+            closed_count = self._connections.closed_count
+            for _ in range(FORGET_ROUNDS):
+                self._socket.get(EVENTS)
+                time.sleep(FORGET_PAUSE_S)
+            self._socket.get(EVENTS)
+            self._forgotten_count = closed_count
+            self._read_events()
+        return self._forgotten_count == self._connections.closed_count
 
     def count_loss(self) -> None:
         self._machine.losses.add(TOO_MANY_BYTES, limit_mib=self._limit_bytes() / 2**20)
@@ -197,4 +227,5 @@ class PublisherQueues(SendQueues):
         return not any(self._congestion())
 
     def _congestion(self) -> list[bool]:
-        return [is_congested(meter) for meter in self._meters()]
+        self._read_events()
+        return [is_congested(meter) for meter in self._connections.meters()]

@@ -10,10 +10,10 @@ import asyncio
 import pytest
 import zmq
 
-from tests.patterns.peers import endpoint_of, on_event_loop
+from tests.patterns.peers import endpoint_of, on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
 from tests.support.real_meshes import until
-from zmesh.patterns import AsyncSnailSubscriber, SnailPublisher, TooSlow
+from zmesh.patterns import AsyncSnailSubscriber, PlainPublisher, SnailPublisher, TooSlow
 
 MIB = 2**20
 TOPIC = b"picture"
@@ -150,6 +150,20 @@ async def test_a_subscriber_that_joins_later_has_the_whole_queue_of_small_messag
             assert await count_queued_bytes(subscriber, publish) == 400 * 50_000
             subscriber.close()
         assert not made.dropped()
+
+
+@SLOW
+def test_subscribers_that_leave_while_the_high_water_mark_rises_do_not_crash_zeromq():
+    for _ in range(30):
+        with PlainPublisher(ANYWHERE, options={zmq.LINGER: 0}) as publisher, raw_socket(zmq.SUB) as staying:
+            with raw_socket(zmq.SUB) as leaving:
+                for subscriber in (staying, leaving):
+                    subscriber.subscribe(b"")
+                    subscriber.connect(publisher.endpoint())
+                publisher.wait(count=2, timeout_s=PATIENCE_S)
+            for _ in range(400):
+                publisher.publish(b"news")
+            assert [staying.recv() for _ in range(400)] == [b"news"] * 400
 
 
 @SLOW
