@@ -166,8 +166,11 @@ def test_peer_that_sees_both_copies_introduces_them_whatever_their_clocks(site: 
     first = site.start("lamp", seeds=("desk",))
     second = site.add("clone", name, seeds=("desk",))
     second.host.clock.step_wall(clock_s)
+    incarnation = first.network.info().incarnation
     second.start()
+    first.do(lambda network: network.register_agent())
     site.expect({first: "continues", second: "waits", desk: "only"})
+    assert first.network.info().incarnation == incarnation
     assert desk.address_of("lamp") == "lamp"
     assert desk.address_of("lamp/planner") is None
     check_refuses(second)

@@ -617,12 +617,12 @@ class Membership:
         others = {name: alive for name, alive in state.view.members.items() if name not in kept}
         others.pop(state.own.node_id, None)
         seeds = self._self_state.seeds
-        other_seeds = [name for name in seeds if name not in kept]
-        if self.has_left or not (others or other_seeds):
+        self._self_state.seeds = {name: contact for name, contact in seeds.items() if name in kept}
+        # Seeds get no goodbye. They would remember it against the member that has this node's name.
+        if self.has_left or not others:
             return self._end()
         self._announce_leave()
-        goodbyes = [each for each in state.effects if isinstance(each, SendToNode) and each.to.node_id not in kept]
-        self._self_state.seeds = {name: contact for name, contact in seeds.items() if name in kept}
+        goodbyes = [each for each in state.effects if isinstance(each, SendToNode) and each.to.node_id in others]
         self._install([], [Removal(name, alive.incarnation, alive.life, ()) for name, alive in others.items()], "")
         # No other node may hear of these removals, because each removed member would refute its own.
         for name in others:

@@ -334,7 +334,7 @@ class ControlProcess(MachineProcess):
         answer = replace(
             self._handshake(wants_answer=False),
             home=verdict.answer,
-            namesake=self.machine.state.namesake_of(contact),
+            namesake=None if verdict.refusal else self.machine.state.namesake_of(contact),
             is_rejection=not is_accepted,
         )
         if request.is_copied and not (is_accepted or verdict.refusal):
