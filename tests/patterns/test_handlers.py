@@ -19,7 +19,7 @@ from zmesh.patterns import FreelanceServer, LazyPirateClient, Limits, Pulse, Tra
 from zmesh.patterns.freelance import PONG, FreelanceClientMachine
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, error_in
-from zmesh.patterns.machine.protocol import DeliverItem, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, ReportError, SendMessage
 from zmesh.patterns.majordomo import MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, ParanoidPirateCodec, WorkerCommand, WorkerMachine
 
@@ -228,7 +228,8 @@ def test_a_freelance_client_waits_for_the_other_servers_that_it_has_asked() -> N
     for control in (saved, failed, silent):
         assert client.receive(0.1, "one", [control, *FAILURE]) == []
     assert client.receive(0.2, "two", [saved, b"y"]) == [DeliverItem([b"y"], 1)]
-    outcomes = [*client.receive(0.2, "two", [failed, *FAILURE]), *client.handle_timeout(2.5)]
+    effects = [*client.receive(0.2, "two", [failed, *FAILURE]), *client.handle_timeout(2.5)]
+    outcomes = [effect for effect in effects if isinstance(effect, ReportError)]
     assert [(type(each.error), each.call_id) for each in outcomes] == [(HandlerFailed, 2), (HandlerFailed, 3)]
 
 

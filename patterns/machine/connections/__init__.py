@@ -13,6 +13,7 @@ linger.py          reports the messages that are not sent before a socket closes
 outages.py         reports the messages that a publisher loses while it reconnects
 read_ahead.py      measures how far a proxy is behind its senders, and limits that
 send_queues.py     limits the bytes in ZeroMQ's send queues
+io_threads.py      waits until ZeroMQ's I/O threads have caught up
 send_buffer.py     holds the parts of a streamed reply that exceed ZeroMQ's queue
 backlog.py         limits the memory of messages that arrive while a synchronous program is busy with other work
 """

@@ -499,7 +499,7 @@ class PatternSocket:
 
     def _handle_full_subscriber(self, frames: Frames) -> bool:
         queues = self._send_queues if isinstance(self._send_queues, PublisherQueues) else None
-        if queues is not None and queues.send_with_more_room(self.send, frames):
+        if queues is not None and queues.handle_full_queue(self.send, frames):
             return True
         if queues is not None and queues.is_limited_by_bytes:
             queues.count_loss()

@@ -13,12 +13,15 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.patterns.machine.connections.io_threads import wait_for_io_threads
 from zmesh.patterns.machine.connections.open_connections import OpenConnections, is_congested
 from zmesh.patterns.machine.frames import EVENTS, MAX_COPIED_BYTES, NOBLOCK
+from zmesh.patterns.machine.interruptions import uninterrupted
 from zmesh.patterns.machine.protocol import MAX_QUEUE_BYTES, Frames, PatternMachine
 from zmesh.patterns.machine.sockets import Socket
 
@@ -33,11 +36,13 @@ TARGET_SHARE: Final = 0.8
 CAUGHT_UP_SHARE: Final = 0.1
 # ZeroMQ gets this long to empty the queues of subscribers that have caught up.
 CATCH_UP_S: Final = 0.02
-# ZeroMQ's threads need two exchanges to forget a closed connection. They get this many, with a pause after each.
+# A subscriber that keeps up makes room within this time. A slow one causes the wait only once, and is then skipped.
+MAX_ROOM_WAIT_S: Final = 0.1
+ROOM_POLL_S: Final = 0.0001
+# To forget a closed connection, ZeroMQ's threads pass this many commands to each other in turn.
 FORGET_ROUNDS: Final = 5
-FORGET_PAUSE_S: Final = 0.01
 # While connections keep closing, a publisher waits for that at most this often per message.
-MAX_FORGET_TRIES: Final = 3
+MAX_FORGET_TRIES: Final = 100
 
 TOO_MANY_BYTES: Final = (
     "%(owner)s dropped at least %(count)d message(s), because a subscriber was too slow and about %(limit_mib)d MiB "
@@ -80,7 +85,12 @@ class SendQueues:
         marked_bytes -= unmarked_bytes
         if marked_bytes:
             view = memoryview(frame)
-            self._send(view, NOBLOCK, False)
+            send_marker = partial(self._send, view, NOBLOCK, False)
+            if len(frame) > MAX_COPIED_BYTES:
+                send_marker()
+            else:
+                # pyzmq can swallow Ctrl-C when it sends without a copy, which such a small frame would not risk.
+                uninterrupted(send_marker)
             self._add(_Marker(weakref.ref(view), self._peer_of(frames), marked_bytes))
         else:
             self._send(frame, NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
@@ -169,8 +179,8 @@ class PublisherQueues(SendQueues):
         self.count_loss()
         return False
 
-    def send_with_more_room(self, send: Callable[[Frames], None], frames: Frames) -> bool:
-        """Send a message that has found a queue full, if the limit allows. Otherwise the caller skips that queue."""
+    def handle_full_queue(self, send: Callable[[Frames], None], frames: Frames) -> bool:
+        """Handle a message that has found a queue full. If this returns False, the caller skips that queue."""
         while True:
             if not self._forget_closed_connections():
                 self._is_skipping = True
@@ -180,9 +190,30 @@ class PublisherQueues(SendQueues):
             with suppress(zmq.Again):
                 send(frames)
                 return True
-            if not self._raise_mark():
-                self._is_skipping = True
-                return False
+            if self._raise_mark():
+                continue
+            if self.is_limited_by_bytes and len(self._connections.meters()) == 1:
+                # ZeroMQ would not tell how many more messages it skips, and nobody else needs this one.
+                self.count_loss()
+                return True
+            if self._send_when_room(send, frames):
+                return True
+            self._is_skipping = True
+            return False
+
+    def _send_when_room(self, send: Callable[[Frames], None], frames: Frames) -> bool:
+        """Wait briefly for a queue that is full only because another subscriber's larger messages keep the mark low."""
+        could_reach_limit = sum(map(len, frames)) * self._mark >= self._limit_bytes() / 2
+        if could_reach_limit or not self.is_limited_by_bytes:
+            return False
+        until = time.monotonic() + MAX_ROOM_WAIT_S
+        while time.monotonic() < until:
+            time.sleep(ROOM_POLL_S)
+            self._socket.get(EVENTS)
+            with suppress(zmq.Again):
+                send(frames)
+                return True
+        return False
 
     def _forget_closed_connections(self) -> bool:
         """Return whether the mark may be set now. libzmq 4.3.5 crashes if it is set while a connection is half closed.
@@ -192,16 +223,22 @@ class PublisherQueues(SendQueues):
         """
         self._read_events()
         for _ in range(MAX_FORGET_TRIES):
-            if self._forgotten_count == self._connections.closed_count:
-                break
-            closed_count = self._connections.closed_count
-            for _ in range(FORGET_ROUNDS):
-                self._socket.get(EVENTS)
-                time.sleep(FORGET_PAUSE_S)
-            self._socket.get(EVENTS)
-            self._forgotten_count = closed_count
+            before = self._forgotten_count
+            if before == self._connections.closed_count:
+                return True
+            uninterrupted(self._finish_half_closed)
+            if self._forgotten_count == before:
+                return False
             self._read_events()
-        return self._forgotten_count == self._connections.closed_count
+        return False
+
+    def _finish_half_closed(self) -> None:
+        for _ in range(FORGET_ROUNDS):
+            if not wait_for_io_threads(self._socket.context):
+                return
+            # The socket executes its own commands during any call.
+            self._socket.get(EVENTS)
+        self._forgotten_count = self._connections.closed_count
 
     def count_loss(self) -> None:
         self._machine.losses.add(TOO_MANY_BYTES, limit_mib=self._limit_bytes() / 2**20)

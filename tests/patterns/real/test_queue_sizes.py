@@ -112,6 +112,24 @@ async def test_a_stalled_subscriber_has_a_bounded_queue_and_costs_a_fast_one_not
     assert "about 256 MiB were queued" in caplog.text
 
 
+@pytest.mark.parametrize("burst_bytes", [10, 2000])
+@on_event_loop
+async def test_the_large_messages_of_a_stalled_subscriber_cost_a_fast_one_no_small_ones(burst_bytes, tmp_path):
+    picture = bytes(8 * MIB)
+    async with staged(False, tmp_path) as stage:
+        made, endpoint, publish = await open_publisher(stage, "PlainPublisher")
+        fast, stalled = stage.socket(zmq.SUB), narrow(stage, zmq.SUB)
+        await subscribe(publish, endpoint, fast, stalled)
+        while not made.dropped():
+            await publish(picture)
+            await fast.recv_multipart(copy=False)
+        burst = [b"%d " % number + bytes(burst_bytes) for number in range(400)]
+        for _ in range(3):
+            for body in burst:
+                await publish(body)
+            assert [(await fast.recv_multipart())[-1] for _ in burst] == burst
+
+
 @pytest.mark.parametrize("count", [10, 400])
 @on_event_loop
 async def test_large_messages_after_small_ones_are_bounded_and_never_silence_a_subscriber(count, tmp_path):
