@@ -23,7 +23,7 @@ from zmesh.base.config import (
     NetworkConfig,
 )
 from zmesh.base.model import now_ms
-from zmesh.base.system import boot_identity, try_lock
+from zmesh.base.system import try_lock
 from zmesh.errors import InvitationError, KeystoreError
 from zmesh.node.control.handshake.enrolment import RevokedKeys, enrol, renew
 from zmesh.registry.protocol.copies import MAX_KEYS, Home
@@ -42,8 +42,6 @@ ENROL_TIMEOUT_S: Final = 15.0
 RENEW_TIMEOUT_S: Final = 5.0
 # At this interval, a node checks whether another process of its machine is still enrolling.
 ENROL_POLL_S: Final = 0.02
-# The size of each half of a home's place.
-PLACE_PART_BYTES: Final = 6
 
 
 # -- claiming a name ---------------------------------------------------------------------------------------------------
@@ -157,11 +155,8 @@ def _issued_ms(certificate: bytes) -> int:
 # -- recognizing copies ------------------------------------------------------------------------------------------------
 
 
-def identify_home(keystore: Keystore) -> Home:
-    """Describe a home by its keys, which its copies share, and by its directory and boot, which they do not.
-
-    Nothing is stored, so nothing stale can be copied, and a home that was moved or restored needs no repair.
-    """
+def identify_home(keystore: Keystore, place: bytes) -> Home:
+    """Describe a home by its keys, which its copies share, and by its place, which they do not."""
     nodes = keystore.node_store
     main_name = keystore.machine_name()
     names = sorted(nodes.machine_names(), key=lambda name: (name != main_name, name))
@@ -172,10 +167,6 @@ def identify_home(keystore: Keystore) -> Home:
             node = nodes.load(name)
             if node is not None:
                 secrets.append(hashlib.blake2b(node.keys.signing_seed, digest_size=32, person=b"zmesh copies").digest())
-    # The rest is the network namespace, in which containers that share a home differ.
-    boot, _, _ = boot_identity().partition(b" ")
-    parts = [part for part in (nodes.directory_id(), boot) if part]
-    place = b"".join(hashlib.blake2b(part, digest_size=PLACE_PART_BYTES).digest() for part in parts)
     return Home(place, tuple(names), tuple(secrets))
 
 

@@ -67,6 +67,7 @@ from zmesh.security.crypto.keys import (
     write_private,
     z85_decode,
 )
+from zmesh.security.home_place import HomePlace
 from zmesh.security.protocol.chains import (
     MAX_DELEGATED_LIFE_MS,
     NAME_PATTERN,
@@ -159,7 +160,13 @@ class IdentityLock:
     """
 
     def __init__(
-        self, identity: Identity, incarnation: int = 0, directory: Path | None = None, lock: FileLock | None = None
+        self,
+        identity: Identity,
+        incarnation: int = 0,
+        directory: Path | None = None,
+        lock: FileLock | None = None,
+        *,
+        place: HomePlace | None = None,
     ) -> None:
         self.identity = identity
         """The node's name, keys and certificate. The running node replaces this when it renews its certificate."""
@@ -167,9 +174,15 @@ class IdentityLock:
         """A number that identifies this run of the node, and is greater than that of every earlier run."""
         self._directory = directory
         self._lock = lock
+        self._place = place
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.identity!r})"
+
+    @property
+    def place(self) -> bytes:
+        """An id that all running programs of the home directory share, and that its copies do not have."""
+        return b"" if self._place is None else self._place.id
 
     @property
     def journal(self) -> Path | None:
@@ -237,6 +250,8 @@ class IdentityLock:
 
         Raises ``KeystoreError`` if the disk fails; the identity is released even then.
         """
+        if self._place is not None:
+            self._place.release()
         directory = self._directory
         self._directory = None
         lock = self._lock
@@ -383,11 +398,9 @@ class NodeStore:
         """The names of the stored nodes that are below no other name."""
         return [entry for entry in self._entries() if "+" not in entry and self.is_stored(entry)]
 
-    def directory_id(self) -> bytes:
-        """Identify the directory by its device and inode, which are the same under every path and bind mount."""
-        with explained("read", self._directory):
-            status = self._directory.stat()
-        return b"%d %d" % (status.st_dev, status.st_ino)
+    def take_place(self) -> HomePlace:
+        """Join the programs that run in this directory. Call this within ``guard()``."""
+        return HomePlace(self._directory)
 
     def is_drained(self) -> bool:
         """Whether the machine is marked as drained."""

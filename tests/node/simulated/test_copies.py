@@ -149,7 +149,7 @@ def test_copy_of_the_founder_waits_until_the_first_has_gone(site: Site, seeds: t
     for board in (first, second):
         (warning,) = board.warnings
         assert "machine desk was copied" in warning
-        assert "delete its home directory" in warning
+        assert "decide which machine's data to keep. Stop zmesh on the other, delete its home directory" in warning
 
     first.host.power_off()
     site.expect({second: "only"}, TAKEN_OVER_S)
@@ -194,6 +194,15 @@ def test_one_of_three_copies_that_start_together_continues(site: Site, gap_s: fl
     (winner,) = (board for board in boards if board.role == "continues")
     site.expect({board: "continues" if board is winner else "waits" for board in boards})
     site.expect_member(desk, "lamp", winner.host.address)
+
+
+def test_one_of_two_copies_that_know_only_the_first_takes_over(site: Site) -> None:
+    first = site.start("desk", seeds=())
+    second, third = (site.start(name, "desk", seeds=("desk",)) for name in ("clone", "twin"))
+    site.expect({first: "continues", second: "waits", third: "waits"})
+    first.host.power_off()
+    site.expect({second: "continues", third: "waits"}, TAKEN_OVER_S)
+    check_refuses(third)
 
 
 def test_younger_copy_loses_its_lock_when_the_two_meet(site: Site) -> None:

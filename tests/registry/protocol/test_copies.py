@@ -61,7 +61,6 @@ def test_suspect_that_never_answers_is_dialled_for_a_while_and_changes_nothing()
     ("place", "node_id", "is_copy"),
     [
         (b"dir+boot", "desk/2", False),
-        (b"dir+", "desk/2", False),
         (b"dir+BOOT", "desk/2", True),
         (b"DIR+boot", "desk/2", True),
         (b"dir+boot", "desk", True),

@@ -17,8 +17,10 @@ from zmesh.node.control.member_events import ENDS
 from zmesh.registry.control_events import ControlNotice, SuspensionNotice
 from zmesh.registry.protocol.copies import Copies, Copy, HomeAnswer, HomeClaim
 
+# The copy that waits may be the original, with the only current data, so no message says which home to delete.
 REMEDY: Final = (
-    "Stop zmesh on the copy, delete its home directory, and join it with a new join string from 'zmesh invite'"
+    "Either may be the original, so decide which machine's data to keep. Stop zmesh on the other, delete its home "
+    "directory, and join it with a new join string from 'zmesh invite'"
 )
 
 
@@ -172,5 +174,5 @@ def _explain(machine: str, copy: Copy, *, must_wait: bool) -> str:
         f"{endpoint_of(host, copy.contact.introduction_port)} has the same identity"
     )
     if must_wait:
-        return f"{what}, and has run longer. Until it has gone, this copy holds no locks and refuses writes. {REMEDY}"
-    return f"{what}. This machine has run longer, and continues, while that copy waits. {REMEDY}"
+        return f"{what}, and has run longer. Until it has gone, this one holds no locks and refuses writes. {REMEDY}"
+    return f"{what}. This machine has run longer, and continues, while the other waits. {REMEDY}"

@@ -2,7 +2,7 @@
 
 A *copy* is a running process whose home directory was cloned from this node's, or the other way round. A *sibling* is
 another process of the very same directory. Both have the machine's keys, and differ only in their *place*, which
-identifies a directory during one boot.
+all running programs of one directory share.
 
 Every handshake request carries a ``HomeClaim``, with the sender's place and *age*: how long its home has been running.
 Only a holder of the machine's keys can make or check the claim's proofs, and only such a node answers it. The younger
@@ -54,11 +54,6 @@ class Home(Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"Home({self.names!r})"
-
-
-def is_same_place(one: bytes, other: bytes) -> bool:
-    """Compare two places. Each ends with the id of the boot, unless a sandbox hides that from its process."""
-    return one.startswith(other) or other.startswith(one)
 
 
 class ListedCopy(Struct, array_like=True, frozen=True):
@@ -187,7 +182,7 @@ class Copies:
 
     def is_sibling(self, node_id: str, place: bytes) -> bool:
         """Whether a node with the machine's keys shares this node's home, in which a name has one holder at a time."""
-        return node_id != self._node_id and is_same_place(place, self.home.place)
+        return node_id != self._node_id and place == self.home.place
 
     def _proved_claim(self, now: float, own: Contact, context: tuple[int, ...]) -> HomeClaim:
         oldest = sorted(self.known.values(), key=lambda copy: copy.started_at)[:MAX_LISTED]
@@ -244,6 +239,10 @@ class Copies:
             before = None
         started_at = self._settle_start(meeting, before)
         self._track(now, Copy(meeting.contact, claim.place, started_at, process=claim.process))
+        # Copies that wait for the same one must know each other before it goes, or all of them would continue.
+        for listed in claim.copies:
+            if listed.place != self.home.place and (listed.place, listed.contact.node_id) not in self.known:
+                self.suspect(now, listed.contact)
 
     def _settle_start(self, meeting: _Meeting, before: Copy | None) -> float:
         """Return when a copy counts as started. If it has conceded a tie, take the lead."""
@@ -251,7 +250,7 @@ class Copies:
         round_trip_s = 0.0 if meeting.asked_at is None else meeting.received_at - meeting.asked_at
         latest = meeting.received_at - claim.age_ms / 1000
         earliest = latest - round_trip_s - ROUNDING_S
-        has_conceded = any(is_same_place(copy.place, self.home.place) for copy in claim.older_copies())
+        has_conceded = any(copy.place == self.home.place for copy in claim.older_copies())
         is_waiting = before is not None and self.waits_for(before)
         wins_ties = (self.home.place, self._process) < (claim.place, claim.process)
 
