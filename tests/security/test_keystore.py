@@ -79,7 +79,7 @@ def test_everything_on_the_disk_is_private_and_nothing_temporary_stays(founder: 
     for home in (tmp_path / "founder", tmp_path / "open", tmp_path / "wide"):
         for path in (home, *home.rglob("*")):
             assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o600), path
-        assert {path.name for path in home.rglob(".*")} <= {".lock", ".joined"}
+        assert {path.name.partition("-")[0] for path in home.rglob(".*")} <= {".lock", ".joined", ".place"}
 
 
 def test_a_umask_that_forbids_everything_does_not_lock_us_out(unprivileged: Path) -> None:

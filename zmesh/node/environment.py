@@ -268,6 +268,9 @@ class DiscoveryService(Protocol):
         Returns False once every server has either failed or reported no other nodes.
         """
 
+    def has_possible_copy(self) -> bool:
+        """Whether a node that is no member is announced under a name of this machine, but runs elsewhere."""
+
     async def update_pairing_port(self, port: int) -> None:
         """Announce the port on which this node accepts requests to join the mesh. Pass 0 if it accepts none."""
 

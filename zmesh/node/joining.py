@@ -21,6 +21,8 @@ from zmesh.registry.registry import Registry
 # ``join_network`` waits this long for a seed (an address given by the user or a join string) to answer. Discovery
 # continues afterwards.
 JOIN_TIMEOUT_S: Final = 3.0
+# The join waits this long for a possible copy of this machine to answer. Anybody can announce one, so it is short.
+COPY_TIMEOUT_S: Final = 0.5
 # Each of these incidents proves that some node has answered.
 PROOFS_OF_ANSWER: Final = (
     IncidentKind.NOT_DIALLED,
@@ -98,6 +100,15 @@ class Joiner:
             refused.cancel()
             found.cancel()
             await asyncio.gather(found, refused, return_exceptions=True)
+
+    async def wait_for_possible_copy(self) -> None:
+        """Give an announced copy of this machine a moment to answer, before the program takes locks or writes."""
+
+        def is_decided() -> bool:
+            return self._is_waiting_for_copy or not self._peer_finder.has_possible_copy()
+
+        if not is_decided():
+            await self._registry.table.wait_at_most(is_decided, COPY_TIMEOUT_S, "a possible copy has not answered")
 
     async def other_mesh_at(self, address: str) -> NearbyMesh | None:
         """Return the other mesh whose node answers at ``address``, or None if there is no such node."""

@@ -178,6 +178,10 @@ class PeerFinder:
         """Wait for the first answers of the catalogs and the DNS. Returns whether they list other nodes."""
         return self._discovery is not None and await self._discovery.wait_for_listing()
 
+    def has_possible_copy(self) -> bool:
+        """Whether discovery has announced a node that may run on a copy of this machine."""
+        return self._discovery is not None and self._discovery.has_possible_copy()
+
     async def update_pairing_port(self, port: int) -> None:
         """Announce the port at which machines can ask to join the mesh; 0 for none."""
         if self._discovery is not None:

@@ -10,6 +10,8 @@ import pytest
 
 import zmesh
 from zmesh import AgentNetwork, ConsistencyLevel, MinorityPartition
+from zmesh.node.joining import COPY_TIMEOUT_S
+from zmesh.node.peer_finder import PeerFinder
 from zmesh.testing import Host, Place, Simulation
 from zmesh.testing.conditions import between
 from zmesh.testing.simulation import program
@@ -203,6 +205,17 @@ def test_one_of_two_copies_that_know_only_the_first_takes_over(site: Site) -> No
     first.host.power_off()
     site.expect({second: "continues", third: "waits"}, TAKEN_OVER_S)
     check_refuses(third)
+
+
+def test_announcement_of_a_possible_copy_delays_the_join_briefly(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_join(name: str) -> float:
+        began = site.world.now
+        site.add(name, seeds=()).start()
+        return site.world.now - began
+
+    assert time_join("desk") < COPY_TIMEOUT_S / 2
+    monkeypatch.setattr(PeerFinder, "has_possible_copy", lambda _: True)
+    assert COPY_TIMEOUT_S <= time_join("lamp") < 2 * COPY_TIMEOUT_S
 
 
 def test_younger_copy_loses_its_lock_when_the_two_meet(site: Site) -> None:

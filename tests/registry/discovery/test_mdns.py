@@ -301,6 +301,16 @@ def test_announcement_with_this_nodes_name_is_reported_unless_it_is_its_own() ->
     assert [node.hosts for node in found] == [("10.0.0.2",), ("10.0.0.3",)]
 
 
+@pytest.mark.parametrize("node_id", ["first", "first/3", "firstborn"])
+@pytest.mark.parametrize("is_local", [True, False])
+def test_only_a_name_of_this_machine_that_runs_elsewhere_may_be_a_copy(node_id: str, is_local: bool) -> None:
+    found: list[DiscoveredNode] = []
+    tracker = AnnouncementTracker(MESH, "first/2", "mDNS", found.append, lambda _: None)
+    machine = machine_id() if is_local else "m2"
+    tracker.consider("a", Announcement(node_id=node_id, mesh_id=MESH, hosts=("10.0.0.2",), port=7650, machine=machine))
+    assert [node.may_be_copy for node in found] == [node_id != "firstborn" and not is_local]
+
+
 def test_end_of_an_announcement_from_before_a_reboot_keeps_the_node() -> None:
     gone: list[DiscoveredNode] = []
     tracker = AnnouncementTracker(MESH, "first", "mDNS", lambda _: None, lambda _: None, gone.append)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from tests.registry.discovery.clock import on_virtual_clock
 from tests.support.real_meshes import until
@@ -42,6 +43,21 @@ async def dialling() -> AsyncIterator[Found]:
         running.cancel()
         with pytest.raises(CancelledError):
             await running
+
+
+def test_a_few_possible_copies_are_dialled_at_once_even_by_a_node_that_has_members() -> None:
+    found = Found()
+    found.members = {("10.0.0.1", 7650)}
+    found.candidates.add(replace(LISTED[0], may_be_copy=True))
+    found.candidates.add(LISTED[1])
+    assert not found.dialled
+    assert not found.candidates.has_possible_copy()
+    for node in LISTED[2:]:
+        found.candidates.add(replace(node, may_be_copy=True))
+    assert len(found.dialled) == AT_ONCE
+    assert found.candidates.has_possible_copy()
+    found.members |= found.dialled
+    assert not found.candidates.has_possible_copy()
 
 
 @on_virtual_clock

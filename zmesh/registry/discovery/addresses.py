@@ -334,6 +334,8 @@ class DiscoveredNode(Struct, frozen=True):
     port: int
     source: str
     is_client: bool = False
+    # Whether the node may run on a copy of this machine, which only a handshake can prove.
+    may_be_copy: bool = False
 
 
 HostName = Annotated[str, Meta(min_length=1, max_length=MAX_HOST_LENGTH)]
@@ -411,10 +413,16 @@ class AnnouncementTracker:
         if is_self or not hosts or not seen.port:
             return
         if seen.mesh_id == self._mesh_id:
-            node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
+            source = f"{self._method}: {seen.node_id}"
+            node = DiscoveredNode(hosts, seen.port, source, is_client, self._may_be_copy(seen))
             self._consider_member(name, _AnnouncedNode(node, seen.incarnation))
         else:
             self._consider_stranger(name, seen, hosts)
+
+    def _may_be_copy(self, seen: Announcement) -> bool:
+        """Whether a node runs elsewhere under a name of this machine."""
+        node_id, _, machine = self._own
+        return seen.machine != machine and seen.node_id.partition("/")[0] == node_id.partition("/")[0]
 
     def _consider_member(self, name: str, announced: _AnnouncedNode) -> None:
         before = self._known.get(name)

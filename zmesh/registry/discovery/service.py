@@ -95,6 +95,16 @@ class Candidates:
     def add(self, node: DiscoveredNode) -> None:
         self._listed[node] = None
         self._changed.set()
+        # A copy of this machine grants locks until the two have met, so it is dialled without delay.
+        if node.may_be_copy and self._is_stranger(node) and sum(each.may_be_copy for each in self._dialled) < AT_ONCE:
+            self.dial(node)
+
+    def has_possible_copy(self) -> bool:
+        """Whether a node that may run on a copy of this machine is being dialled, and is no member."""
+        return any(node.may_be_copy and self._is_stranger(node) for node in self._dialled)
+
+    def _is_stranger(self, node: DiscoveredNode) -> bool:
+        return self._members().isdisjoint(_addresses(node))
 
     def remove(self, node: DiscoveredNode) -> None:
         """Stop dialling a node that is gone, since only a limited number are dialled."""
@@ -319,6 +329,9 @@ class Discovery:
         finally:
             for task in waits:
                 task.cancel()
+
+    def has_possible_copy(self) -> bool:
+        return self._candidates.has_possible_copy()
 
     async def update_pairing_port(self, port: int) -> None:
         self._set_announcement(replace(self._own, pairing_port=port))

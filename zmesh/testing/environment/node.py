@@ -238,6 +238,9 @@ class SimulatedDiscovery:
             self._searching.cancel()
             await asyncio.gather(self._searching, return_exceptions=True)
 
+    def has_possible_copy(self) -> bool:
+        return False
+
     async def wait_for_listing(self) -> bool:
         return False
 
