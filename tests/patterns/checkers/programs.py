@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import zmesh.patterns
 from tests.patterns.checkers.invariants import peak_bytes
 
-# The kinds of work are this one, or a number of milliseconds. During an overload, such a request takes ``SLOW_S``.
+# The kinds of work are this one, or a number of milliseconds. During an overload, such a request takes ``slow_s``.
 FLOOD = b"flood"
 SLOW_S = 0.02
 REPORT_INTERVAL_S = 0.02
@@ -38,6 +38,7 @@ class Role:
     arguments: tuple[Any, ...]
     settings: dict[str, Any]
     overload_flag: Path  # a file that exists during an overload
+    slow_s: float  # the time for a message of a flood
     handler: str | None  # a method of ``Handlers``
     slow_machine: str | None  # a state machine that is slow during an overload, for a pattern that has no handler
 
@@ -83,8 +84,9 @@ def dropped_by(owner: Any) -> int:
 
 
 class Handlers:
-    def __init__(self, server: Any, overload_flag: Path) -> None:
+    def __init__(self, server: Any, overload_flag: Path, slow_s: float) -> None:
         self._server = server
+        self._slow_s = slow_s
         self._overload_flag = overload_flag
         self._flood_lock = asyncio.Lock()
 
@@ -117,7 +119,7 @@ class Handlers:
             with runs_file(self._overload_flag).open("ab") as runs:
                 runs.write(request[1] + b"\n")
         if request[0] == FLOOD:
-            return SLOW_S if self._overload_flag.exists() else 0
+            return self._slow_s if self._overload_flag.exists() else 0
         return int(request[0]) / 1000
 
 
@@ -125,10 +127,10 @@ def run_program(role: Role, reports: Connection) -> None:
     """Run until SIGINT or SIGTERM. Any other end has a non-zero exit code."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if role.slow_machine is not None:
-        _slow_down(pkgutil.resolve_name(role.slow_machine), role.overload_flag)
+        _slow_down(pkgutil.resolve_name(role.slow_machine), role.overload_flag, role.slow_s)
     owner = getattr(zmesh.patterns, role.name)(*role.arguments, **role.settings)
     reporter = threading.Thread(target=_report, args=(owner, WarningCounter(), peak_bytes(), reports), daemon=True)
-    handlers = Handlers(owner, role.overload_flag)
+    handlers = Handlers(owner, role.overload_flag, role.slow_s)
     handle = role.handler and getattr(handlers, role.handler)
     with suppress(KeyboardInterrupt, asyncio.CancelledError):
         if role.name.startswith("Async"):
@@ -159,12 +161,12 @@ async def _serve_async(owner: Any, handle: Callable[..., Any] | None, on_ready: 
         await (asyncio.Event().wait() if handle is None else owner.serve(handle))
 
 
-def _slow_down(machine: Any, overload_flag: Path) -> None:
+def _slow_down(machine: Any, overload_flag: Path, slow_s: float) -> None:
     receive = machine.receive
 
     def receive_slowly(*arguments: Any) -> Any:
         if overload_flag.exists():
-            time.sleep(SLOW_S)
+            time.sleep(slow_s)
         return receive(*arguments)
 
     machine.receive = receive_slowly

@@ -23,7 +23,7 @@ from zmesh.patterns import Limits, Missed, PeerError, RequestTimeout, UsageError
 
 # A flood fits into ZeroMQ's queue of 1,000 messages, beyond which a PUB socket drops them without telling anybody.
 FLOOD_MESSAGES = 960
-BATCH_MESSAGES = 12
+BATCH_BYTES = 3 * MIB
 WAITING = 150  # A full queue holds 37 MiB of a flood.
 BACKLOG_BYTES = 16 * 1024 * 1024
 TIMEOUT_S = 0.5
@@ -39,7 +39,7 @@ async def flood(trial: Trial, send: Callable[[bytes, zmq.Frame], Awaitable[objec
     padding = zmq.Frame(bytes(trial.padding_bytes))
     for number in range(FLOOD_MESSAGES):
         await send(b"%d" % number, padding)
-        if number % BATCH_MESSAGES == 0:
+        if number * trial.padding_bytes % BATCH_BYTES == 0:
             await trial.pace()
 
 
@@ -208,7 +208,7 @@ async def request_proxy(trial: Trial) -> Workload:
     trial.start("RequestProxy", clients, servers, options=options, **limits, **trial.queueing)
     server = trial.socket(zmq.REP, trial.client_options | {zmq.RCVHWM: 1})
     server.connect(servers)
-    handlers = Handlers(server, trial.overload_flag)
+    handlers = Handlers(server, trial.overload_flag, trial.slow_s)
 
     async def serve() -> None:
         while True:
@@ -393,7 +393,7 @@ def bottleneck(trial: Trial, machine: str) -> tuple[dict[str, Any], Callable[[An
 
     async def receive(subscriber: Any) -> Any:
         if not is_proxy_slow and trial.overload_flag.exists():
-            await asyncio.sleep(SLOW_S)
+            await asyncio.sleep(trial.slow_s)
         return await trial.stage.call(subscriber.receive)
 
     return {"slow_machine": machine if is_proxy_slow else None, "max_backlog_bytes": BACKLOG_BYTES}, receive

@@ -146,6 +146,8 @@ class Trial:
             self.disturbance = Disturbance.OVERLOAD
             self.padding_bytes = MIB
             self._max_growth_bytes += DEFAULT_QUEUE_BYTES
+        # Whatever the size of its messages, a flood is sent and handled at the same rates in bytes.
+        self.slow_s = programs.SLOW_S * self.padding_bytes / (MIB // 4)
         self.has_faults = Disturbance.FAULTS in self.disturbance
         # Without faults, nobody may be taken for dead, so that every message can be accounted for.
         self.pulse = Pulse(HEARTBEAT_S, SILENCE_S if self.has_faults else 10 * PATIENCE_S)
@@ -175,7 +177,7 @@ class Trial:
         name = self.random.choice(["", "Async"]) + name
         connects = name.endswith(("Worker", "TitanicServer", "BlackBoxReader", "Client"))
         settings = self._settings_of(settings, self.client_options if connects else self.server_options)
-        role = Role(name, arguments, settings, self.overload_flag, handler, slow_machine)
+        role = Role(name, arguments, settings, self.overload_flag, self.slow_s, handler, slow_machine)
         self.programs.append(Program(role, self._max_growth_bytes))
         return self.programs[-1]
 
