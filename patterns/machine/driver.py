@@ -362,8 +362,8 @@ class Driver(ABC, Generic[Item]):
                 if (message := receive(source, NOBLOCK)) is None:
                     read_ahead.behind_since = None
                     return False
-                # A large message is a whole step, even if it follows small ones.
-                if checks_sizes and sum(map(len, message)) > STEP_BYTES:
+                # A large message is a whole step, even if it follows small ones. Adding up all frames is slower.
+                if message and (sum(map(len, message)) if checks_sizes else len(message[-1])) > STEP_BYTES:
                     break
             left -= count
             try:

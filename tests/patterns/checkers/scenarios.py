@@ -204,6 +204,8 @@ async def request_proxy(trial: Trial) -> Workload:
     servers = free_endpoint()
     # ZeroMQ's queue for the server would hold the whole flood.
     options = trial.server_options | {zmq.SNDHWM: 50}
+    # By default it does, because that queue drops nothing and is limited to 1,000 messages of any size.
+    trial.padding_bytes = MIB // 4
     limits = {"waiting": WAITING, "max_backlog_bytes": BACKLOG_BYTES}
     trial.start("RequestProxy", clients, servers, options=options, **limits, **trial.queueing)
     server = trial.socket(zmq.REP, trial.client_options | {zmq.RCVHWM: 1})
