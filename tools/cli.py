@@ -39,6 +39,7 @@ import zmesh.tools.commands.monitoring
 import zmesh.tools.commands.state
 import zmesh.tools.commands.state_files
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
+from zmesh.base.model import now_ms
 from zmesh.errors import ConfigurationError, Refused, UnknownAgent
 from zmesh.tools.admin.audit import audited
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
@@ -61,6 +62,7 @@ from zmesh.tools.framework.options import (
     Reports,
     add_flags,
     by_topic,
+    keystore_of,
     listed_commands,
     load_settings,
 )
@@ -114,7 +116,11 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
     if reports is not None or run is None:
         return _show_all(command, console, reports or ())
     if command.needs_node:
-        silence = describe_unresponsive_node(settings.network_config())
+        config = settings.network_config()
+        early_clock = keystore_of(config).describe_early_clock(now_ms())
+        if early_clock:
+            raise NoNodeAnswered(f"no node of this machine can join until the clock is set: {early_clock}")
+        silence = describe_unresponsive_node(config)
         raise NoNodeAnswered(
             silence or "no node of this mesh is running on this machine, or it has not joined yet: start 'zmesh-node'"
         )
@@ -235,7 +241,14 @@ async def _run_as_client(
 
 
 # These kinds of incidents explain why a command has met no node.
-REFUSAL_KINDS: Final = ("refused_by_peer", "refused_certificate", "foreign_mesh", "not_dialled", "wrong_version")
+REFUSAL_KINDS: Final = (
+    "refused_by_peer",
+    "refused_certificate",
+    "foreign_mesh",
+    "not_dialled",
+    "wrong_version",
+    "copied_machine",
+)
 # After a node of another version has answered, one of this version gets at most this long to answer too.
 MISMATCH_CHECK_S: Final = 2.0
 
@@ -266,7 +279,7 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
 def _join_error(config: NetworkConfig, timeout_s: float, refusals: Sequence[Incident]) -> NoNodeAnswered | Refused:
     """Return the error that best explains why no node was found."""
     for refusal in refusals:
-        if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
+        if refusal.kind in (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.COPIED_MACHINE):
             return NoNodeAnswered(refusal.reason)
         # ``REFUSED_CERTIFICATE`` means that this client has refused a peer, so it is only added as a hint below.
         if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:

@@ -270,6 +270,7 @@ def test_a_client_remembers_nothing(tmp_path: Path) -> None:
     client = take_identity(NetworkConfig(home=tmp_path, mesh="lab", client=True))
     asyncio.run(client.remember([_address(1)]))
     assert client.remembered() == ()
+    client.release()
     assert list(tmp_path.rglob("addresses")) == []
 
 

@@ -127,7 +127,9 @@ def test_the_mark_survives_a_renewal_with_other_roles_and_is_on_every_node_of_th
     assert issuer.verifier().verify(renewed, issuer.now).not_after_ms == issuer.now + 90 * DAY_MS
     keystore = Keystore(tmp_path / "worker", "mesh")
     keystore.save_enrolled(machine)
-    assert is_ephemeral(keystore.claim(None, client=True, now_ms=issuer.now).identity.certificate)
+    client = keystore.claim(None, client=True, now_ms=issuer.now)
+    client.release()
+    assert is_ephemeral(client.identity.certificate)
 
 
 @pytest.mark.parametrize(("days", "machines"), [(366, 1), (1, 1_000_001)])

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.tools.programs import (
     Program,
     command,
     config_of,
+    environment,
     node_here,
     run_here,
     slow,
@@ -109,6 +111,18 @@ def test_a_node_that_waits_for_its_clock_stops_gracefully(tmp_path: Path, signum
         node.event("waiting_for_clock")
         node.signal(signum)
         assert node.wait() == (0, "")
+
+
+@pytest.mark.parametrize("name", ["doctor", "ready"])
+def test_commands_blame_an_early_clock_for_the_missing_node(tmp_path: Path, name: str) -> None:
+    node_here(tmp_path).stop()
+    variables = environment(tmp_path, boot_in_1970(tmp_path))
+    ended = subprocess.run(
+        command("zmesh", name), env=variables, cwd=tmp_path, capture_output=True, timeout=PATIENCE_S, check=False
+    )
+    assert ended.returncode != 0
+    assert b"is not valid for another" in ended.stdout + ended.stderr
+    assert b"start 'zmesh-node'" not in ended.stdout + ended.stderr
 
 
 @pytest.mark.parametrize("is_first_start", [False, *slow(True)])

@@ -1,7 +1,7 @@
 """``HomePlace``: an id that all running programs of one home directory share, and that its copies do not have.
 
-Each program holds a shared lock on the empty file ``nodes/.place-ID``. A starting program adopts the id of a file that
-is locked, and otherwise chooses one. Locks are not copied with the files, so a copy of the directory never adopts it.
+Each program holds a shared lock on the empty file ``nodes/.place-ID.lock``. A starting program adopts the id of a file
+that is locked, and otherwise chooses one. Locks are not copied with the files, so a copy never adopts the id.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ from zmesh.security.crypto.keys import FileLock, explained, remove
 
 PLACE_BYTES: Final = 12
 # The id is in the file's name, so that a full disk has room for it.
-PLACE_PREFIX: Final = ".place-"
-_FILE_NAME: Final = re.compile(rf"{re.escape(PLACE_PREFIX)}[0-9a-f]{{{2 * PLACE_BYTES}}}")
+_FILE_NAME: Final = re.compile(rf"\.place-([0-9a-f]{{{2 * PLACE_BYTES}}})\.lock")
 
 
 class HomePlace:
@@ -28,7 +27,7 @@ class HomePlace:
 
     def __init__(self, directory: Path) -> None:
         self.id = _locked_id(directory) or _choose_id(directory)
-        self._lock = FileLock(directory / f"{PLACE_PREFIX}{self.id.hex()}")
+        self._lock = FileLock(directory / f".place-{self.id.hex()}.lock")
         # A disk without room for another name must not stop the start. Programs of one boot choose the same id anyway.
         with suppress(KeystoreError):
             self._lock.try_acquire(is_shared=True)
@@ -41,14 +40,15 @@ def _locked_id(directory: Path) -> bytes | None:
     """Return the id that a running program holds, if any. Unlocked files are removed on the way."""
     with explained("read", directory):
         names = os.listdir(directory)
-    for name in filter(_FILE_NAME.fullmatch, names):
-        lock = FileLock(directory / name)
+    for match in filter(None, map(_FILE_NAME.fullmatch, names)):
+        path = directory / match.string
+        lock = FileLock(path)
         if not lock.try_acquire():
-            return bytes.fromhex(name.removeprefix(PLACE_PREFIX))
+            return bytes.fromhex(match.group(1))
         lock.release()
         # A file that cannot be removed does no harm.
         with suppress(KeystoreError):
-            remove(directory / name)
+            remove(path)
     return None
 
 

@@ -215,6 +215,8 @@ class StateHost:
 
     def why_not_voting(self, *, has_leader: bool) -> str:
         """Explain why this node does not vote in the Raft store, or return "" if there is nothing to report."""
+        if self.weak.suspension:
+            return self.weak.suspension
         if not isinstance(self.strong, StrongService):
             return ""
         return self.strong.why_not_voting(has_leader=has_leader)

@@ -49,7 +49,9 @@ def test_a_machine_that_is_alone_resets_its_log_and_keeps_the_evidence(tmp_path,
 
 def test_a_reset_that_was_changed_is_refused(tmp_path):
     (keystore := Keystore(tmp_path, "default")).found(now_ms())
-    identity = keystore.claim(None, client=True, now_ms=now_ms()).identity
+    claimed = keystore.claim(None, client=True, now_ms=now_ms())
+    claimed.release()
+    identity = claimed.identity
     proof = sign_log_reset(identity, "lamp", ["ab" * 16], "seen", now_ms()).proof
     assert read_log_reset(proof, identity.mesh_id, identity.authority_public).reset.ended == ("ab" * 16,)
     for wrong in (proof.replace(b"abab", b"cdcd"), proof[:-1], b""):

@@ -185,7 +185,7 @@ def test_a_node_with_encrypted_files_does_not_start_without_their_key_and_a_clie
         with pytest.raises(KeystoreError, match="are encrypted"):
             keystore.claim(name, client=False, now_ms=now_ms())
     assert b"are encrypted" in run_here("zmesh", "token", home=tmp_path).stderr
-    keystore.claim(None, client=True, now_ms=now_ms())
+    keystore.claim(None, client=True, now_ms=now_ms()).release()
     assert files_below(tmp_path) == before
     assert (run_here("zmesh", "encrypt", home=tmp_path).returncode == 0) is (missing == "encryption.json")
 

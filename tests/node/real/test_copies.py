@@ -10,7 +10,7 @@ import pytest
 
 import zmesh
 from tests.support.real_meshes import Mesh, config, in_loop, until
-from tests.tools.programs import run
+from tests.tools.programs import run, start_node
 
 # A copy has gone after ``dead_after_s`` and three seconds more. The other timeouts allow for a busy machine.
 TIMINGS = zmesh.Timings(suspect_after_s=3.0, dead_after_s=4.0, least_wait_s=30.0)
@@ -98,6 +98,23 @@ async def test_copies_find_each_other_by_mdns(tmp_path: Path) -> None:
         first = await original.node("desk", mdns=True)
         await first.state.strong("plan").put(b"1")
         await until_it_waits(await copy.node("desk", mdns=True), first)
+
+
+@in_loop
+async def test_commands_on_a_copy_name_it_with_or_without_a_node(tmp_path: Path) -> None:
+    async with Mesh(tmp_path / "first") as mesh:
+        await mesh.node("desk")
+    copied = clone(tmp_path / "first", tmp_path / "second")
+    async with Mesh(tmp_path / "first") as original:
+        first = await original.node("desk")
+        seed = ("--bootstrap", first.info().addresses[0])
+        members = await asyncio.to_thread(run, "zmesh", "members", *seed, "--timeout", "4", home=copied)
+        with start_node(copied, *seed) as node:
+            await asyncio.to_thread(node.event, "banner")
+            ready = await asyncio.to_thread(run, "zmesh", "ready", home=copied)
+    for ended in (members, ready):
+        assert b"machine desk was copied" in ended.stderr, ended
+        assert b"start 'zmesh-node'" not in ended.stderr
 
 
 @pytest.mark.slow

@@ -65,7 +65,9 @@ def with_share(home: Path, desk: Keystore) -> Keystore:
 
 def roles_at(judge: Keystore, machine: Keystore) -> tuple[str, ...]:
     """The roles of one of the machine's commands, whose certificate the machine signs itself."""
-    identity = machine.claim(None, client=True, now_ms=NOW).identity
+    claimed = machine.claim(None, client=True, now_ms=NOW)
+    claimed.release()
+    identity = claimed.identity
     verifier = Verifier(identity.mesh_id, identity.authority_public)
     return certified_roles(verifier, lambda: NOW, judge.rulings().role_changes)(identity.node_id, identity.certificate)
 
