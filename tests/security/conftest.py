@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import shutil
 import tempfile
@@ -28,6 +29,8 @@ def unprivileged() -> Iterator[Path]:
     directory = Path(tempfile.mkdtemp(prefix="zmesh-test-"))
     is_root = os.geteuid() == 0
     if is_root:
+        # That user may be unable to read the Python installation, from which a command would import later.
+        importlib.import_module("zmesh.node.real_environment")
         os.chown(directory, NOBODY, NOBODY)
         os.seteuid(NOBODY)
     yield directory
