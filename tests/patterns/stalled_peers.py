@@ -179,7 +179,9 @@ async def freelance_client_leaves_a_dead_server(host):
 async def frozen_subscriber_is_disconnected_only_at_the_memory_limit(host):
     async def read_after_pause(count):
         # The blocking publisher is idle during the pause, so this tests its background thread.
-        with patterns.SnailPublisher(ANYWHERE) as publisher, await connect(zmq.SUB, publisher.endpoint()) as subscriber:
+        # A limit in messages replaces the one in bytes, which would keep the queue below the limit of this rule.
+        publisher = patterns.SnailPublisher(ANYWHERE, options={zmq.SNDHWM: 10_000})
+        with publisher, await connect(zmq.SUB, publisher.endpoint()) as subscriber:
             for number in range(count):
                 publisher.publish(b"topic", frame)
                 await asyncio.sleep(3 if number == 20 else 0)

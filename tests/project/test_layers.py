@@ -61,6 +61,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "registry": frozenset({"*", "msgspec"}),
     "registry/discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
     "registry/protocol": PROTOCOL,
+    "registry/protocol/proof_codec.py": PROTOCOL | {"hmac"},  # for a comparison in constant time
     "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
     "messaging/protocol": PROTOCOL,
     "state": frozenset({"*", "msgpack", "msgspec", "pycrdt"}),

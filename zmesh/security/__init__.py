@@ -8,6 +8,7 @@ on. All of this is kept in a key directory on each machine, which ``Keystore`` o
     api.py                 the public names of this package
     keystore.py            ``Keystore``: the key directory
     node_identities.py     the names, keys and locks of this machine's nodes
+    home_place.py          the id that tells a home directory's programs from those of its copies
     founding.py            creates a mesh at a node's first start
     rulings_file.py        the encoding of rulings, and the file that has them
     standing.py            whether the sender of a waiting message has been revoked

@@ -27,7 +27,7 @@ CHECK_INTERVAL_S: Final = 0.4
 UNREACHABLE_S: Final = 4.5
 # The queue of an unreachable peer is kept for this long, if no other peer needs its work.
 MAX_OUTAGE_S: Final = 60.0
-# A publisher's queues are limited in messages, so a frozen subscriber of large messages could exhaust the memory.
+# Where a publisher's queues count only messages, a frozen subscriber of large ones could exhaust the memory.
 MAX_STALLED_BYTES: Final = 256 * 1024 * 1024
 # TCP probes a full window with exponential backoff, which would hide the power loss of a slow reader for minutes.
 STALLED_PROBE_INTERVAL_S: Final = 1.0

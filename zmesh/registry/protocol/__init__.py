@@ -22,6 +22,7 @@ sockets, and ``zmesh.testing`` in the simulator. docs/spec/06-membership.md has 
 - ``join_batching``: admits many nodes that start together in one view
 - ``handshake``: the first contact of two nodes, and which addresses to dial when
 - ``copies``: how copies of one machine recognize each other, and which one continues
+- ``proof_codec``: how such a copy proves that it has the keys
 - ``relay_selection``: which members relay for a node that cannot be dialled
 - ``path_search``: how a node notifies a member that it has failed to dial
 - ``codec``: the encoding of all these messages

@@ -11,21 +11,18 @@ copy *waits* until the older one has gone. Ages are durations, so no wall clock 
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 from math import ceil, floor, inf
 from typing import Annotated, Final
 
-import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.records import Contact, Count, Place
+from zmesh.registry.protocol.proof_codec import PROOF_BYTES, has_valid_proof, make_proofs
 
 # The founder's home has a key for each name that its programs have chosen. A claim has proofs for this many.
 MAX_KEYS: Final = 4
-PROOF_BYTES: Final = 16
 # A claim lists this many copies, and a node tracks this many. Both keep the oldest, which decide who waits.
 MAX_LISTED: Final = 4
 MAX_TRACKED: Final = 16
@@ -198,12 +195,10 @@ class Copies:
     def _is_proved(self, sender: Contact, claim: HomeClaim, context: tuple[int, ...]) -> bool:
         if claim.process == self._process:
             return False
-        expected = self._proofs(sender, claim, context)
-        return any(hmac.compare_digest(own, given) for own in expected for given in claim.proofs)
+        return has_valid_proof(claim.proofs, self._proofs(sender, claim, context))
 
     def _proofs(self, sender: Contact, claim: HomeClaim, context: tuple[int, ...]) -> tuple[bytes, ...]:
-        data = msgspec.msgpack.encode((sender, replace(claim, proofs=()), context))
-        return tuple(hashlib.blake2b(data, key=key, digest_size=PROOF_BYTES).digest() for key in self.home.secrets)
+        return make_proofs((sender, replace(claim, proofs=()), context), self.home.secrets)
 
     # -- siblings and copies -------------------------------------------------------------------------------------------
 
