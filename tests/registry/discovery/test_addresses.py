@@ -369,3 +369,13 @@ def test_a_string_that_is_no_address_is_refused_at_once() -> None:
 def test_an_advertised_host_that_others_cannot_dial_is_explained(listen: str, advertise: list[str], part: str) -> None:
     why = why_unusable(listen, list(map(parse_advertised, advertise)))
     assert part in why if part else not why
+
+
+def test_listing_the_interfaces_starts_no_subprocess():
+    program = """if True:
+        import sys
+        from zmesh.base.system.network_interfaces import list_addresses
+        sys.addaudithook(lambda event, arguments: event == "subprocess.Popen" and print(arguments))
+        print("127.0.0.1" in [address.host for address in list_addresses()])
+    """
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"

@@ -33,6 +33,23 @@ def _replaced(owner: object, name: str, replacement: object) -> Iterator[None]:
 # -- the standard library ----------------------------------------------------------------------------------------------
 
 
+@contextmanager
+def using_loaded_libc() -> Iterator[None]:
+    """Make ``CDLL(find_library("c"))`` return the C library that this process has loaded already.
+
+    Otherwise ``find_library`` runs ``ldconfig``, and then perhaps a compiler, which fails without a writable ``/tmp``.
+    """
+    import ctypes.util
+
+    find_library = ctypes.util.find_library
+
+    def find_other_library(name: str) -> str | None:
+        return None if name == "c" else find_library(name)
+
+    with _replaced(ctypes.util, "find_library", find_other_library):
+        yield
+
+
 def stabilize_set_literals() -> None:
     """Make the modules that are compiled from now on behave as if they were loaded from ``__pycache__``.
 

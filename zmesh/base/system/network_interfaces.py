@@ -9,10 +9,13 @@ import socket
 import struct
 import sys
 from contextlib import suppress
+from functools import cache
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from zmesh.base.interpreter.patches import using_loaded_libc
 from zmesh.base.process.threads import in_thread
 from zmesh.base.system import MissingRight, interface_change_socket, open_socket
 from zmesh.base.system.restrictions import require_interface_list
@@ -68,11 +71,8 @@ class InterfaceAddress(Struct, frozen=True):
 
 def list_addresses() -> list[InterfaceAddress]:
     """List the addresses that a socket can use now, grouped by interface. Raises ``OSError``."""
-    # Importing ifaddr runs ``ldconfig``, which a program that lists no interfaces should not wait for.
-    import ifaddr
-
     try:
-        adapters = ifaddr.get_adapters()
+        adapters = _import_ifaddr().get_adapters()
     except OSError:
         require_interface_list()  # Its error names the missing right.
         raise
@@ -87,6 +87,13 @@ def list_addresses() -> list[InterfaceAddress]:
             if not address.leads_nowhere and not _is_tentative(ip):
                 found.append(address)
     return found
+
+
+@cache
+def _import_ifaddr() -> ModuleType:
+    with using_loaded_libc():
+        import ifaddr
+    return ifaddr
 
 
 def _host_of(ip: ifaddr.IP) -> str:
