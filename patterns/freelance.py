@@ -233,8 +233,13 @@ class AsyncFreelanceServer(_FreelanceServer[Value], AsyncHandle[FreelanceRequest
         async def serve_one_by_one() -> None:
             while True:
                 request = await next_in_turn(self._driver, queue)
-                with self._driver.handling(request, request.address[0]):
-                    frames = await handler.call_async(list(request.body))
+                size_bytes = sum(map(len, request.body))
+                queue.running_bytes += size_bytes
+                try:
+                    with self._driver.handling(request, request.address[0]):
+                        frames = await handler.call_async(list(request.body))
+                finally:
+                    queue.running_bytes -= size_bytes
                 self._driver.act(self._machine.reply, request, frames)
 
         # Use ``gather``, because a TaskGroup would silently lose a task whose handler raises ``CancelledError``.

@@ -41,6 +41,8 @@ class HandlerQueue(Generic[Request]):
         self.unanswered = 0
         # The queue's knowledge of the clients is too old from this time on.
         self.refresh_at = 0.0
+        # The size of the requests that concurrent handlers hold. A server with one handler leaves it at 0.
+        self.running_bytes = 0
         self._limit = math.inf if limit is None else limit
         self._losses = losses
         self._policy = OverloadPolicy(options, losses)
@@ -56,7 +58,11 @@ class HandlerQueue(Generic[Request]):
 
     def admit(self, client: bytes) -> bool:
         """Count a new request, or return False if it must be dropped."""
-        while self.unanswered >= self._limit or self._waiting.size_bytes >= self._limit_bytes:
+        limit_bytes = self._limit_bytes
+        if self.running_bytes:
+            # Half of the limit stays with the waiting requests, because only those can make room for another client.
+            limit_bytes -= min(self.running_bytes, limit_bytes / 2)
+        while self.unanswered >= self._limit or self._waiting.size_bytes >= limit_bytes:
             if self.unanswered >= self._limit:
                 self._losses.add(TOO_MANY, limit=self._limit)
             else:

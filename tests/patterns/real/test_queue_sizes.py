@@ -216,6 +216,21 @@ async def test_a_server_queues_256_mib_of_replies_for_each_client(is_async, tmp_
     assert "a receiver was too slow" in caplog.text
 
 
+@pytest.mark.parametrize(("size_mib", "admitted"), [(1, 256), (2, 100 + 64)])
+@on_event_loop
+async def test_running_requests_use_up_to_half_of_an_asyncio_servers_queue(size_mib, admitted, tmp_path):
+    async with staged(True, tmp_path) as stage:
+        server = await stage.open("FreelanceServer", ANYWHERE)
+        stage.background(server.serve(lambda frames: asyncio.Event().wait()))
+        client = stage.socket(zmq.DEALER)
+        client.connect(server.endpoint())
+        for number in range(admitted + 10):
+            await client.send_multipart([b"%d" % number, bytes(size_mib * MIB)])
+            await client.send(b"PING")
+            await client.recv()
+        assert server.dropped() == 10
+
+
 @SLOW
 @on_event_loop
 async def test_a_black_box_queues_256_mib_for_a_worker(tmp_path):
