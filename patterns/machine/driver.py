@@ -353,7 +353,7 @@ class Driver(ABC, Generic[Item]):
     def _forward_batch(self, source: PatternSocket, read_ahead: ReadAhead) -> bool:
         """Receive one batch on a proxy's socket, and read ahead if many messages are waiting."""
         receive = self._receive
-        checks_sizes = not read_ahead.is_rationed
+        checks_sizes = not read_ahead.is_throttled
         left = MESSAGES_PER_BATCH
         # The first message of each step reports any that were dropped before it, and tells the size of the others.
         while left > 0 and (message := receive(source, NOBLOCK)) is not None:

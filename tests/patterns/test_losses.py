@@ -574,7 +574,7 @@ async def test_a_proxy_continues_with_its_backlog_although_its_socket_is_empty(i
 
 def test_each_step_forwards_a_message_even_after_a_drop():
     with zmq.Context() as context, context.socket(zmq.SUB) as socket:
-        read_ahead = ReadAhead(socket, socket.recv_multipart, Backlog(MIB), list, is_rationed=False)
+        read_ahead = ReadAhead(socket, socket.recv_multipart, Backlog(MIB), list, is_throttled=False)
         assert [read_ahead.count_per_step(first) for first in ([bytes(MIB)], (), NEWS)] == [1, 2, 33]
 
 
@@ -588,7 +588,7 @@ def test_by_default_small_messages_are_read_ahead_only_after_two_seconds_or_at_t
 
     with zmq.Context() as context, context.socket(zmq.SUB) as socket:
         backlog = Backlog(4 * held_bytes(waiting[0]))
-        read_ahead = ReadAhead(socket, receive, backlog, list, is_rationed=True)
+        read_ahead = ReadAhead(socket, receive, backlog, list, is_throttled=True)
         read_ahead.count_per_step(NEWS)
         # This time is in the future, so a busy machine does not use up the two seconds.
         read_ahead.behind_since = time.monotonic() + PATIENCE_S
@@ -596,13 +596,13 @@ def test_by_default_small_messages_are_read_ahead_only_after_two_seconds_or_at_t
         assert not backlog
         read_ahead.behind_since = time.monotonic() - 2
         read_ahead.read()
-        assert (backlog.size_bytes // MIB, waiting, read_ahead.is_rationed) == (4, [], False)
+        assert (backlog.size_bytes // MIB, waiting, read_ahead.is_throttled) == (4, [], False)
         with pytest.raises(BacklogOverflow):
             backlog.pop()
         while backlog:
             backlog.pop()
         read_ahead.read()
-        assert read_ahead.is_rationed
+        assert read_ahead.is_throttled
 
 
 class Flood:
@@ -624,7 +624,7 @@ class Flood:
 def test_what_arrives_during_a_long_read_counts_against_the_limit():
     flood = Flood()
     with zmq.Context() as context, context.socket(zmq.SUB) as socket:
-        read_ahead = ReadAhead(socket, flood.receive, Backlog(64 * MIB), flood.meters, is_rationed=False)
+        read_ahead = ReadAhead(socket, flood.receive, Backlog(64 * MIB), flood.meters, is_throttled=False)
         read_ahead.read()
     assert 64 * MIB < flood.received_bytes < 80 * MIB
 

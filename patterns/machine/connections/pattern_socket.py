@@ -251,7 +251,7 @@ class PatternSocket:
             self.receive = self._receive_unless_full
         if limit_bytes is not None and self._backlog is not None:
             self.read_ahead = ReadAhead(
-                self.socket, self.receive, self._backlog, self._current_meters, is_rationed=not is_chosen
+                self.socket, self.receive, self._backlog, self._current_meters, is_throttled=not is_chosen
             )
 
     def _new_receiver(self, recent_senders: dict[bytes, int] | None) -> Callable[[int], list[bytes]]:
@@ -595,7 +595,7 @@ class PatternSocket:
         self._maintain_connections()
         if self._backlog is None:
             return False
-        if self.read_ahead is not None and not self.read_ahead.is_rationed:
+        if self.read_ahead is not None and not self.read_ahead.is_throttled:
             self.fill_backlog()
         elif self._backlog.fill(self._receive_from_socket):
             self.receive = self._receive_from_backlog

@@ -22,9 +22,9 @@ from zmesh.patterns.machine.protocol import Frames
 
 # A proxy reads ahead after each *step*, in which it has forwarded this much without emptying its socket.
 STEP_BYTES: Final = 128 * 1024
-# Unless reading is rationed, a step has at most this many messages, because large ones may follow a small one.
+# Unless reading is throttled, a step has at most this many messages, because large ones may follow a small one.
 MAX_LIMITED_STEP: Final = 32
-# Reading ahead takes about 1 us per message, which is half the time of forwarding a small one. So it is *rationed*
+# Reading ahead takes about 1 us per message, which is half the time of forwarding a small one. So it is *throttled*
 # below the default limit: a burst of small messages has this long to end by itself, and each read is followed by a
 # pause of many times its length.
 SMALL_MESSAGE_BYTES: Final = 256
@@ -47,7 +47,7 @@ TOO_FAR_BEHIND: Final = (
 
 
 class ReadAhead:
-    """Fills the backlog of one socket of a proxy. A limit that the user has chosen is never rationed."""
+    """Fills the backlog of one socket of a proxy. A limit that the user has chosen is never throttled."""
 
     def __init__(
         self,
@@ -56,12 +56,12 @@ class ReadAhead:
         backlog: Backlog,
         meters: Callable[[], list[TrafficMeter]],
         *,
-        is_rationed: bool,
+        is_throttled: bool,
     ) -> None:
         self.backlog = backlog
-        # Rationing is suspended from the time at which the backlog reaches its limit until it is empty.
-        self.is_rationed = is_rationed
-        self._may_ration = is_rationed
+        # Throttling is suspended from the time at which the backlog reaches its limit until it is empty.
+        self.is_throttled = is_throttled
+        self._may_throttle = is_throttled
         # The driver resets this time whenever it finds the socket empty.
         self.behind_since: float | None = None
         self._message_bytes = 0
@@ -77,16 +77,16 @@ class ReadAhead:
         if first:
             self._message_bytes = held_bytes(first)
         further = STEP_BYTES // max(self._message_bytes, SMALL_MESSAGE_BYTES)
-        if not self.is_rationed:
+        if not self.is_throttled:
             further = min(further, MAX_LIMITED_STEP)
         # Each step forwards something, even if every read drops messages.
         return 1 + further if first else 2 + further
 
     def read(self) -> None:
         """Move waiting messages from ZeroMQ to the backlog, and drop those that exceed its limit."""
-        if self._may_ration and not self.backlog:
-            self.is_rationed = True
-        if self.is_rationed:
+        if self._may_throttle and not self.backlog:
+            self.is_throttled = True
+        if self.is_throttled:
             self._read_if_due()
         elif self.backlog and self.backlog.size_bytes > self._flood_ends_at_bytes:
             self._discard_waiting()
@@ -108,7 +108,7 @@ class ReadAhead:
         """Read until the socket is empty, or until it is clear that there is a flood."""
         backlog = self.backlog
         max_bytes = backlog.limit_bytes
-        if self._may_ration and not self.is_rationed:
+        if self._may_throttle and not self.is_throttled:
             # Nothing is forwarded during a read, so after an overflow, the next flood must be noticed soon.
             max_bytes = min(max_bytes, backlog.size_bytes + 2 * FLOOD_BYTES)
         self._flood_ends_at_bytes = math.inf
@@ -129,7 +129,7 @@ class ReadAhead:
                 arrived_bytes = (received_bytes - first_received_bytes) * backlog.memory_per_wire_byte()
                 is_flood = first_size_bytes + arrived_bytes > max_bytes
             if dropped_bytes or is_flood:
-                self.is_rationed = False
+                self.is_throttled = False
             if has_more and is_flood:
                 self._flood_ends_at_bytes = backlog.size_bytes - FLOOD_BYTES
                 return
