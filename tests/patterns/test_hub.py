@@ -333,6 +333,20 @@ async def test_a_long_send_warns_and_continues_to_wait(is_async, timeout_s, tmp_
         assert await stage.call(peer.receive) == [b"late"]
 
 
+@both_forms
+@on_event_loop
+async def test_sndhwm_lets_a_hub_queue_for_a_peer_that_does_not_read(is_async, tmp_path):
+    # By default, ``send`` would wait after 40 of these.
+    tasks = [[b"%d" % number, bytes(100_000)] for number in range(200)]
+    async with staged(is_async, tmp_path) as stage:
+        hub = await stage.open("Hub", ANYWHERE, options={zmq.SNDHWM: 0})
+        peer = await stage.open("HubPeer", hub.endpoint(), "worker")
+        assert await stage.call(hub.receive) == PeerJoined("worker")
+        for task in tasks:
+            await stage.call(partial(hub.send, "worker", *task, timeout_s=0))
+        assert [await stage.call(peer.receive) for _ in tasks] == tasks
+
+
 @pytest.mark.parametrize(("count", "size"), [(5000, 10), (200, 100_000), (30, 2**21)])
 def test_a_hub_may_send_all_tasks_before_it_collects_the_results(count, size):
     tasks = [[b"%d" % number, bytes(size)] for number in range(count)]
