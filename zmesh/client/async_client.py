@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.lazy import GenericReference, forward_reference, load, load_cached
 from zmesh.base.public import exported_from
 from zmesh.client.areas.agents import AsyncRegistry, AttachedMessages
@@ -125,6 +126,8 @@ class AsyncClient(RemoteFactory, Messenger):
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        if running_loop() is None:
+            return  # A forked child is leaving the block. The connection stays with its parent.
         await self.close()
 
     def __repr__(self) -> str:

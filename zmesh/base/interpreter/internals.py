@@ -7,7 +7,7 @@ module to inspect them.
 
 A new Python may change these details. Some are needed to replay a job, and replay would silently go wrong without them,
 so ``check_replay_support`` refuses to run jobs if one is missing. The others are less critical: if one of them is
-missing, a reported stack is shorter, or a deadlock ends only by a timeout.
+missing, a reported stack is shorter, a deadlock ends only by a timeout, or a forked child keeps its parent's callbacks.
 
 The only other private names that zmesh reads in the standard library are two locks in ``base/lazy.py``, which cannot
 import this module because clients must not load asyncio. ``tests/project/test_interpreter.py`` lists all exceptions.
@@ -26,6 +26,7 @@ from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final
 
 from zmesh.base.signatures import declared_signature
+from zmesh.base.system import replace_epoll
 from zmesh.errors import ConfigurationError
 
 # asyncio exports these four for other implementations of loops and tasks ("Extending asyncio" in its manual).
@@ -89,6 +90,32 @@ def awaited_future(task: object) -> object:
 def count_references(task: object) -> int:
     """Count the references to a task, including the weak ones and the callbacks that wait for its end."""
     return sys.getrefcount(task) + weakref.getweakrefcount(task) + len(getattr(task, "_callbacks", None) or ())
+
+
+def abandon_task(task: asyncio.Task[Any]) -> None:
+    """Mark a task as cancelled without resuming its coroutine, and without calling its callbacks."""
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        task.remove_done_callback(callback)
+    asyncio.Future.cancel(task)
+
+
+def detach_loop(loop: Any) -> None:
+    """Give a forked child's copy of an event loop its own epoll instance, and cancel its callbacks, except on uvloop.
+
+    Through the shared instance, the child would take its parent's wake-ups, and remove its parent's descriptors.
+    """
+    if isinstance(loop, asyncio.SelectorEventLoop):
+        if type(loop._selector).__name__ == "EpollSelector":
+            replace_epoll(loop._selector.fileno())
+            loop._close_self_pipe()
+            loop._make_self_pipe()
+        for handle in (*loop._ready, *loop._scheduled):
+            handle.cancel()
+        loop._asyncgens.clear()
+    elif hasattr(loop, "_get_backend_id"):
+        replace_epoll(loop._get_backend_id())
+        # No thread can wake this copy of uvloop any more, so closing it must not wait for one.
+        loop.set_default_executor(None)
 
 
 def is_gathering(future: object) -> bool:

@@ -861,6 +861,13 @@ def open_descriptors() -> list[int]:
     return found
 
 
+def replace_epoll(descriptor: int) -> None:
+    """Replace an epoll instance that a forked child shares with its parent by an empty one. No kqueue is inherited."""
+    if hasattr(select, "epoll"):
+        with select.epoll() as empty:
+            os.dup2(empty.fileno(), descriptor, inheritable=False)
+
+
 def is_output_of_container(status: os.stat_result) -> bool:
     """Whether this file is the standard output of a container's first process."""
     try:

@@ -354,7 +354,7 @@ class EagerStarter:
             context = initial.copy()
             body.send = body.begin
             # Unsupervised: the mailbox reports the errors of its handlers.
-            task = loop.create_task(body, context=context)
+            task = asyncio.create_task(body, context=context)
         else:
             task, body, context = spare
             if context[OWNER] is not initial[OWNER]:

@@ -49,6 +49,7 @@ limit_probe_interval = _ignore
 raise_file_limit = _ignore
 read_from_disk = _ignore  # On POSIX, this only asks that later reads bypass the cache.
 register_at_fork = _ignore
+replace_epoll = _ignore
 set_mode = _ignore
 trim_heap = _ignore
 
