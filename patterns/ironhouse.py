@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, Self
 import zmq
 from zmq.utils import z85
 
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import open_private
@@ -422,6 +423,8 @@ class AsyncIronhouseDoor(_IronhouseDoor):
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        if running_loop() is None:
+            return  # A forked child is leaving the block. The thread runs only in its parent.
         await in_thread(self._stop)
 
 

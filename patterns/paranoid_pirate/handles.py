@@ -202,7 +202,8 @@ class AsyncWorkerHandle(WorkerHandle[Value], AsyncHandle[list[bytes]]):
             self._driver.act(self._machine.reply, frames)
 
     async def __aexit__(self, *error: object) -> None:
-        self._driver.act(self._leave)
+        if self._driver.is_open:
+            self._driver.act(self._leave)
         await super().__aexit__(*error)
 
 

@@ -8,9 +8,11 @@ import threading
 import time
 from pathlib import Path
 
+import zmq
+
 import zmesh
 from zmesh.base.process.loop import finished
-from zmesh.patterns import AsyncPlainPublisher
+from zmesh.patterns import AsyncIronhouseDoor, AsyncParanoidPirateWorker, AsyncPipeline
 
 PARENT = os.getpid()
 
@@ -59,7 +61,9 @@ async def use_zmesh(user, home, stack):
     """Return the work that keeps zmesh busy."""
     config = zmesh.NetworkConfig(home=Path(home), mesh="lab", node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
     if user == "pattern":
-        await stack.enter_async_context(AsyncPlainPublisher("tcp://127.0.0.1:*"))
+        pipeline = await stack.enter_async_context(AsyncPipeline("tcp://127.0.0.1:*"))
+        await stack.enter_async_context(AsyncParanoidPirateWorker(pipeline.endpoint()))
+        await stack.enter_async_context(AsyncIronhouseDoor(stack.enter_context(zmq.Context()), {}))
         return []
     if user == "client":
         client = await stack.enter_async_context(zmesh.AsyncClient(config))
@@ -71,10 +75,10 @@ async def use_zmesh(user, home, stack):
 
 
 async def main(user, home):
-    async with contextlib.AsyncExitStack() as stack:
+    async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         has_ended = threading.Event()
         works = [*await use_zmesh(user, home, stack), stay_ready(), finished(asyncio.to_thread(has_ended.wait))]
-        tasks = [asyncio.create_task(work) for work in works]
+        tasks = [group.create_task(work) for work in works]
         await asyncio.sleep(0)
         for ending in ("exit", "error", "return"):
             exit_code = await fork(ending)
@@ -85,7 +89,6 @@ async def main(user, home):
         has_ended.set()
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks)
     # No timer is left, so this hangs if a child has taken the wake-ups of this process.
     await asyncio.to_thread(time.sleep, 0.01)
 

@@ -93,10 +93,14 @@ def count_references(task: object) -> int:
 
 
 def abandon_task(task: asyncio.Task[Any]) -> None:
-    """Mark a task as cancelled without resuming its coroutine, and without calling its callbacks."""
-    for callback, _ in getattr(task, "_callbacks", None) or ():
+    """Mark a task as cancelled without resuming its coroutine. Only its ``TaskGroup`` is told, and stops waiting."""
+    callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
+    for callback in callbacks:
         task.remove_done_callback(callback)
     asyncio.Future.cancel(task)
+    for callback in callbacks:
+        if isinstance(getattr(callback, "__self__", None), asyncio.TaskGroup):
+            callback(task)
 
 
 def detach_loop(loop: Any) -> None:
