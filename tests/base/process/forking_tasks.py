@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 import threading
@@ -94,6 +95,7 @@ async def main(user, home):
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # A node warns if the machine is busy.
     runner, user, home = sys.argv[1:]
     run = {"zmesh": zmesh.run, "asyncio": asyncio.run}[runner]
     run(main(user, home))

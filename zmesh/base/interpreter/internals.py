@@ -108,7 +108,7 @@ def detach_loop(loop: Any) -> None:
 
     Through the shared instance, the child would take its parent's wake-ups, and remove its parent's descriptors.
     """
-    if isinstance(loop, asyncio.SelectorEventLoop):
+    if hasattr(loop, "_selector"):
         if type(loop._selector).__name__ == "EpollSelector":
             replace_epoll(loop._selector.fileno())
             loop._close_self_pipe()
