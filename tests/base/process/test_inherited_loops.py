@@ -1,5 +1,6 @@
 """A child that is forked in a coroutine ends as its own code says, whatever its parent's event loop was doing."""
 
+import select
 import subprocess
 import sys
 import time
@@ -9,6 +10,8 @@ import pytest
 
 from tests.security.makers import founded
 from tests.support.real_meshes import PATIENCE_S
+
+pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="on macOS, a forked child must not use zmesh")
 
 ROOT = Path(__file__).parents[3]
 
