@@ -354,7 +354,7 @@ class EagerStarter:
             context = initial.copy()
             body.send = body.begin
             # Unsupervised: the mailbox reports the errors of its handlers.
-            task = asyncio.create_task(body, context=context)
+            task = asyncio.get_running_loop().create_task(body, context=context)  # It fails in a forked child.
         else:
             task, body, context = spare
             if context[OWNER] is not initial[OWNER]:
