@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, Self
 import zmq
 from zmq.utils import z85
 
-from zmesh.base.interpreter.internals import running_loop
+from zmesh.base.process.forks import OwningProcess
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import open_private
@@ -419,11 +419,12 @@ class AsyncIronhouseDoor(_IronhouseDoor):
     """``IronhouseDoor`` for ``async with``. ``decide`` runs in a background thread, so it must not be async."""
 
     async def __aenter__(self) -> Self:
+        self._process = OwningProcess()
         self._start()
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        if running_loop() is None:
+        if not self._process.is_current:
             return  # A forked child is leaving the block. The thread runs only in its parent.
         await in_thread(self._stop)
 
