@@ -96,7 +96,7 @@ WITHOUT_TOKEN |= {"/a2a/.well-known/agent-card.json"}
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 WITHOUT_TOKEN |= {"/job.js", "/job-output.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js", "/topics.js"}
-WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js"}
+WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js", "/session.js", "/actions.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),

@@ -1,6 +1,7 @@
 """What the commands of ``zmesh`` share with the protocols of the gateway, so that ``zmesh-node`` needs no gateway.
 
 - ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
+- ``auditing.py``: records what a client does in the audit log.
 - ``errors.py``: the frontends' own errors, and their names in responses.
 - ``json_input.py``: handles JSON that is nested too deeply, or has lone surrogates.
 - ``schemas.py``: reads the unions and references of JSON schemas.

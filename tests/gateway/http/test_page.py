@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urljoin
 
 import msgspec
 import pytest
@@ -69,9 +70,8 @@ def page(served: Served, window: Page) -> Page:
 
 def visit(window: Page, url: str) -> Page:
     """Open a page afresh, as somebody whom it does not know."""
-    window.goto(url)
+    window.goto(urljoin(url, "/icon.svg"))
     window.evaluate("sessionStorage.clear()")
-    window.goto("about:blank")
     window.goto(url)
     return window
 

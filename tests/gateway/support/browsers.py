@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-import threading
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +12,7 @@ import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
 
 from tests.gateway.support.gateways import gateway, new_token
+from tests.gateway.support.threads import in_background
 from zmesh import AgentNetwork
 
 FLAGS: Final = (
@@ -71,23 +69,13 @@ def open_view(page: Page, name: str, *links: str) -> None:
 @contextmanager
 def page_of_node(browser: Browser, home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
     """The dashboard of a node that runs in a thread, at the width of a phone."""
-    link, ended = Future(), Future()
 
-    async def serve():
-        # A pool that grows during a test would look like a thread that the test has left open.
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        await asyncio.to_thread(int)
+    @asynccontextmanager
+    async def serve() -> AsyncIterator[str]:
         async with gateway(home) as (network, client), client.get("/health") as health:
             await prepare(network)
-            link.set_result(f"{health.url.with_path('/')}#{new_token(network)}")
-            await asyncio.wrap_future(ended)
+            yield f"{health.url.with_path('/')}#{new_token(network)}"
 
-    node = threading.Thread(target=lambda: asyncio.run(serve()))
-    node.start()
-    try:
-        with opened(browser, viewport={"width": 360, "height": 740}) as window:
-            window.goto(link.result(PATIENCE_MS / 1000))
-            yield window
-    finally:
-        ended.set_result(None)
-        node.join()
+    with in_background(serve()) as link, opened(browser, viewport={"width": 360, "height": 740}) as window:
+        window.goto(link.value)
+        yield window

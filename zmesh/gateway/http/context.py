@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
+
 from starlette.requests import HTTPConnection
 
+from zmesh.frontend.auditing import audited
 from zmesh.frontend.authorization import AuthorizedRequest, Caller, Frontend
 from zmesh.gateway.services.gateway import Gateway
 
@@ -40,6 +43,16 @@ def caller_of(connection: HTTPConnection) -> Caller:
     """The sender of an authenticated request."""
     caller: Caller = connection.scope["state"]["caller"]
     return caller
+
+
+def audited_call(connection: HTTPConnection, function: str, *options: str) -> AbstractContextManager[None]:
+    """Record a call in the audit log if its request asks for that.
+
+    The dashboard does, because a person's ``zmesh call`` is recorded too. The calls of programs would flood the log.
+    """
+    if connection.headers.get("zmesh-audit") != "true":
+        return nullcontext()
+    return audited(caller_of(connection), "call", function, *options)
 
 
 def authorized_request_of(connection: HTTPConnection) -> AuthorizedRequest:

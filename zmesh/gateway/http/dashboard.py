@@ -63,6 +63,8 @@ PAGE_FILES: Final = (
     "mesh.js",
     "routes.js",
     "gateway.js",
+    "session.js",
+    "actions.js",
     "page.css",
     "icon.svg",
 )

@@ -32,7 +32,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.functions.jobs.queries.filters import unknown_function_warning
-from zmesh.gateway.http.context import caller_of, gateway_of
+from zmesh.gateway.http.context import audited_call, caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
@@ -220,15 +220,18 @@ async def spawn(request: Request, params: SpawnParams) -> Response:
     function = request.path_params["function"]
     # Check the right to call ("ask") the function before reading the body.
     caller_of(request).check("ask", function)
-    job = await _jobs(request).spawn(
-        function,
-        for_message(await read_body(request)),  # This keeps the client from naming Python classes in the arguments.
-        job_id=params.id,
-        priority=MessagePriority[params.priority.upper()],
-        delay_s=params.delay_s,
-        start_at=_parse_time("start_at", params.start_at),
-        time_limit_s=params.time_limit_s,
-    )
+    # This keeps the client from naming Python classes in the arguments.
+    arguments = for_message(await read_body(request))
+    with audited_call(request, function, "--spawn"):
+        job = await _jobs(request).spawn(
+            function,
+            arguments,
+            job_id=params.id,
+            priority=MessagePriority[params.priority.upper()],
+            delay_s=params.delay_s,
+            start_at=_parse_time("start_at", params.start_at),
+            time_limit_s=params.time_limit_s,
+        )
     response = json_response(Spawned(job.function, job.id, job.is_new, job.status_at_lookup.state), 202)
     path = "/".join(quote(each, safe=":") for each in (job.function, job.id))
     response.headers["Location"] = f"{quote(request.scope.get('root_path', ''))}/v1/jobs/{path}"

@@ -51,7 +51,7 @@ from zmesh.frontend.events import message_numbers
 from zmesh.frontend.json_input import for_json
 from zmesh.frontend.state import STRONG, ClientState
 from zmesh.frontend.topics import ClientFeed, prepare_publish, publish_payload
-from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
+from zmesh.gateway.http.context import audited_call, authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
@@ -299,7 +299,7 @@ async def request(request: Request, params: RequestParams) -> Response:
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
     if not is_function:
         options["encoding"] = _encoding_of(request, payload)
-    with suggesting_names(caller, to, timeout_s):
+    with audited_call(request, request.path_params["to"]), suggesting_names(caller, to, timeout_s):
         reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
 
     # A function replies in the encoding of its arguments. Any other agent declares the encoding of its reply.
@@ -339,7 +339,7 @@ async def _call_events(
         idempotent=params.idempotent,
     )
     has_progress = EVENTS in request.headers.get("accept", "")
-    with suggesting_names(caller_of(request), to, params.timeout_s):
+    with audited_call(request, info.name), suggesting_names(caller_of(request), to, params.timeout_s):
         async with contextlib.aclosing(with_progress(call) if has_progress else call()) as values:
             async for value in values:
                 if isinstance(value, Progress):

@@ -25,6 +25,7 @@ import zmesh.security
 from zmesh.base.model import MessagePriority
 from zmesh.base.owners import exact_owner
 from zmesh.errors import NotJoined, Refused, UnknownFunction, UnknownJob, UsageError
+from zmesh.frontend.auditing import audited
 from zmesh.frontend.authorization import ClientRights
 from zmesh.functions.jobs.options import CAPPED_TAG
 from zmesh.gateway.services.functions import ASK, unknown_function
@@ -61,6 +62,13 @@ class ClientFilters(TypedDict, total=False):
     state: JobState | None
     since: datetime | None
     until: datetime | None
+
+
+def _bulk_options(function: str | None, filters: ClientFilters, *, children: bool) -> list[str]:
+    """The options with which ``zmesh jobs retry`` or ``zmesh jobs cancel`` selects the same jobs."""
+    selection = {"function": function, **filters}
+    options = ["--all", *(f"--{name} {value}" for name, value in selection.items() if value is not None)]
+    return options if children else [*options, "--no-children"]
 
 
 class ClientJobs:
@@ -255,11 +263,13 @@ class ClientJobs:
             functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
         else:
             functions = [function]
+        options = _bulk_options(function, filters, children=children)
         counts = {}
-        for name in functions:
-            self.rights.check(ASK, name)
-            self.rights.check_valid()
-            counts[name] = await change(name, dry_run=dry_run)
+        with contextlib.nullcontext() if dry_run else audited(self.rights, "jobs", action, *options):
+            for name in functions:
+                self.rights.check(ASK, name)
+                self.rights.check_valid()
+                counts[name] = await change(name, dry_run=dry_run)
         return {name: count for name, count in counts.items() if count}
 
     # -- rights and owners ---------------------------------------------------------------------------------------------
@@ -399,17 +409,21 @@ class ClientJob:
         return [child for child in children if self._jobs.may_see_function(child.function)]
 
     async def answer_json(self, data: bytes, question_id: str | None = None, *, early: bool = False) -> None:
-        await self._require_full_access().answer_json(data, question_id=question_id, early=early)
+        with self._audited("answer"):
+            await self._require_full_access().answer_json(data, question_id=question_id, early=early)
 
     async def cancel(self, *, children: bool = True) -> bool:
         """Cancel the job. Returns False if the job had already ended.
 
         Its descendants are part of its work, so the caller needs no right to their functions.
         """
-        return await self._require_full_access().cancel(children=children)
+        options = [] if children else ["--no-children"]
+        with self._audited("cancel", *options):
+            return await self._require_full_access().cancel(children=children)
 
     async def retry(self) -> None:
-        await self._require_full_access().retry()
+        with self._audited("retry"):
+            await self._require_full_access().retry()
 
     async def unblock(self) -> None:
         """Resume a job that is blocked because its code no longer matches the steps that it recorded earlier.
@@ -418,7 +432,11 @@ class ClientJob:
         """
         job = self._require_full_access()
         self._jobs.rights.check(*ADMINISTER_MESH)
-        await job.unblock()
+        with self._audited("unblock"):
+            await job.unblock()
+
+    def _audited(self, action: str, *options: str) -> contextlib.AbstractContextManager[None]:
+        return audited(self._jobs.rights, "jobs", action, self.id, "--function", self.function, *options)
 
     def _require_full_access(self) -> Job[object]:
         """Check that the client may change the job and read its data, and return the underlying handle."""

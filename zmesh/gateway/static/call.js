@@ -1,12 +1,14 @@
 // The form that calls a function or starts its job, and the outcome of the call.
 
-import { $, element, isText, set, shortened, valueInWords, write } from "./elements.js";
+import { runOnce } from "./actions.js";
+import { $, element, isText, shortened, valueInWords, write } from "./elements.js";
 import { fieldsOf, linked, markField, objectOf } from "./fields.js";
 import { call, events } from "./gateway.js";
 import { jobHref } from "./routes.js";
 import { plural } from "./tables.js";
 
 const MOST_ITEMS = 2000; // of a stream that are shown: the last ones
+const AUDITED = { "Zmesh-Audit": "true" }; // like `zmesh call`
 
 export class CallForm {
   #chosen = null;
@@ -14,11 +16,12 @@ export class CallForm {
   #running = null; // the AbortController of the call
 
   constructor() {
-    $("spawn").addEventListener("click", () => this.#running || this.#spawn());
+    const buttons = [$("start"), $("spawn")];
+    $("spawn").addEventListener("click", () => runOnce(buttons, () => this.#spawn()));
     $("cancel").addEventListener("click", () => this.#running?.abort());
     $("call").addEventListener("submit", (event) => {
       event.preventDefault();
-      if (!this.#running) this.#call();
+      runOnce(buttons, () => this.#call());
     });
     $("call").addEventListener("keydown", (event) => {
       if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) $("call").requestSubmit();
@@ -42,7 +45,8 @@ export class CallForm {
     if (body === null) return;
     const running = new AbortController();
     const outcome = new Outcome();
-    const options = { method: "POST", body, signal: running.signal, headers: { Accept: "text/event-stream" } };
+    const headers = { ...AUDITED, Accept: "text/event-stream" };
+    const options = { method: "POST", body, signal: running.signal, headers };
     this.#setRunning(running);
     try {
       for await (const [name, json] of events(`v1/request/${encodeURIComponent(this.#chosen.name)}`, options)) {
@@ -69,7 +73,7 @@ export class CallForm {
     this.#setRunning(running);
     try {
       const path = `v1/jobs/${encodeURIComponent(this.#chosen.name)}`;
-      const job = await (await call(path, { method: "POST", body, signal: running.signal })).json();
+      const job = await (await call(path, { method: "POST", body, signal: running.signal, headers: AUDITED })).json();
       $("outcome").replaceChildren();
       location.hash = jobHref(job);
     } catch (error) {
@@ -89,8 +93,6 @@ export class CallForm {
     if (!running && document.activeElement === $("cancel")) $("start").focus();
     this.#running = running;
     $("cancel").hidden = !running;
-    // A disabled button would lose the focus.
-    for (const each of [$("start"), $("spawn")]) set(each, { "aria-disabled": Boolean(running) });
   }
 
   reset() {

@@ -1,5 +1,6 @@
 // The page of one job: its status, question, traceback, timeline, attempts, children, log and data.
 
+import { runOnce } from "./actions.js";
 import { $, byIndex, element, reconcile, valueInWords, write, writeFacts, writeOrHide } from "./elements.js";
 import { Field, fieldsOf, linked, objectOf, parsed, valuesIn } from "./fields.js";
 import { call, isRefusal, now, read, readIfAllowed, readText } from "./gateway.js";
@@ -88,9 +89,13 @@ export class JobPage {
     showChildren(children);
   }
 
-  async #act(operation, body) {
+  #act(operation, body) {
+    runOnce($("job").querySelectorAll(".buttons button"), () => this.#post(operation, body));
+  }
+
+  /** A status that was read before or during an action may be out of date, so `load` does not show it. */
+  async #post(operation, body) {
     const shown = this.#shown;
-    if (shown.isActing) return;
     shown.isActing = true;
     shown.acts = (shown.acts ?? 0) + 1;
     write($("job-refusal"), "");

@@ -1,5 +1,6 @@
 // The list of jobs with its filters and bulk actions, and the list of schedules.
 
+import { isConfirmed, runOnce } from "./actions.js";
 import { $, byIndex, element, reconcile, set, write, writeOrHide } from "./elements.js";
 import { call, now, read, readIfAllowed } from "./gateway.js";
 import { groupBy } from "./mesh.js";
@@ -106,8 +107,6 @@ function selectionOf(filters) {
 }
 
 export const jobList = {
-  reset: () => $("bulk-dialog").close(),
-
   async load({ filters }) {
     const query = queryOf({
       ...selectionOf(filters),
@@ -171,24 +170,19 @@ async function changeAll(verb, past) {
     if (warning) throw new Error(warning);
     return plural(count, `${selection.state} job`);
   };
-  const dialog = $("bulk-dialog");
   try {
-    write($("bulk-question"), `${verb} ${await post(true)} of ${selection.function ?? "all functions"}?`);
+    const question = `${verb} ${await post(true)} of ${selection.function ?? "all functions"}?`;
     if ($("jobs").hidden) return;
-    dialog.returnValue = "";
-    dialog.showModal();
-    await new Promise((resolve) => dialog.addEventListener("close", resolve, { once: true }));
-    if (dialog.returnValue) writeOrHide($("bulk-result"), `${past} ${await post(false)}.`);
+    if (await isConfirmed(question)) writeOrHide($("bulk-result"), `${past} ${await post(false)}.`);
   } catch (error) {
     writeOrHide($("bulk-result"), error.message);
   }
 }
 
 for (const link of [$("newest-jobs"), $("older-jobs")]) link.addEventListener("click", () => window.scrollTo(0, 0));
-$("retry-jobs").addEventListener("click", () => changeAll("Retry", "Retried"));
-$("cancel-jobs").addEventListener("click", () => changeAll("Cancel", "Cancelled"));
-for (const button of $("bulk-dialog").querySelectorAll("button"))
-  button.addEventListener("click", () => $("bulk-dialog").close(button.value));
+const bulkButtons = [$("retry-jobs"), $("cancel-jobs")];
+$("retry-jobs").addEventListener("click", () => runOnce(bulkButtons, () => changeAll("Retry", "Retried")));
+$("cancel-jobs").addEventListener("click", () => runOnce(bulkButtons, () => changeAll("Cancel", "Cancelled")));
 
 // -- schedules ------------------------------------------------------------------------------------------------------
 

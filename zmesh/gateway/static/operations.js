@@ -1,5 +1,6 @@
 // The smaller views: raw requests, shared state, leaders, incidents and the audit log.
 
+import { runOnce } from "./actions.js";
 import { $, element, indented, reconcile, write } from "./elements.js";
 import { call, read } from "./gateway.js";
 import { agentLink, oneLine } from "./mesh.js";
@@ -35,10 +36,10 @@ export const requestForm = {
   },
 };
 
-async function post(operation, show) {
-  const buttons = $("question").querySelectorAll("button");
+const post = (operation, show) => runOnce($("question").querySelectorAll("button"), () => sendMessage(operation, show));
+
+async function sendMessage(operation, show) {
   const began = performance.now();
-  buttons.forEach((each) => (each.disabled = true));
   $("answer").replaceChildren(element("p", { class: "note" }, "Waiting for the reply …"));
   try {
     const answer = await call(`v1/${operation}/${encodeURIComponent($("to").value.trim())}`, {
@@ -48,8 +49,6 @@ async function post(operation, show) {
     $("answer").replaceChildren(...(await show(answer, Math.max(1, performance.now() - began))));
   } catch (error) {
     $("answer").replaceChildren(element("p", { class: "bad" }, error.message));
-  } finally {
-    buttons.forEach((each) => (each.disabled = false));
   }
 }
 
@@ -133,8 +132,12 @@ const editable = button(
   "name",
 );
 
-$("writing").addEventListener("submit", async (event) => {
+$("writing").addEventListener("submit", (event) => {
   event.preventDefault();
+  runOnce($("writing").querySelectorAll("button"), writeState);
+});
+
+async function writeState() {
   const problem = $("writing-error");
   const path = `v1/state/${encodeURIComponent($("key").value)}?strong=${$("strong").checked}`;
   try {
@@ -145,7 +148,7 @@ $("writing").addEventListener("submit", async (event) => {
   } catch (error) {
     write(problem, error.message);
   }
-});
+}
 
 // -- leaders --------------------------------------------------------------------------------------------------------
 

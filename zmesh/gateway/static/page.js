@@ -13,6 +13,15 @@ import { agentList, nodeList, nodePage, rememberRates } from "./nodes.js";
 import { auditLog, incidentList, leaderList, requestForm, stateList } from "./operations.js";
 import { overview } from "./overview.js";
 import { currentRoute, href, tokenIn, withFilters } from "./routes.js";
+import {
+  forgetAllTokens,
+  forgetInvalidToken,
+  forgetOwnToken,
+  hasSignedOutElsewhere,
+  storeToken,
+  storedToken,
+  takeNotice,
+} from "./session.js";
 import { clock, plural } from "./tables.js";
 import { TopicPage, topicList } from "./topics.js";
 
@@ -21,7 +30,6 @@ const REST_FACTOR = 4; // a view may ask every node of a large mesh, so it then 
 const TYPING_MS = 150; // after a change of a filter, until the view is loaded
 const RETRY_MS = 2000;
 const SILENCE_MS = 6000; // without a snapshot, after which the page warns
-const STORAGE_KEY = "zmesh token";
 
 // By the id of its section. A view may have `update(mesh, route)`, which gets each snapshot, `load(route, mesh)`, which
 // is polled, and `reset()`, which is called when the user leaves it.
@@ -65,7 +73,7 @@ function viewId() {
   return name === "nodes" && rest.length ? "node" : name;
 }
 
-/** Remove the view's data, which must not appear under another address or token. */
+/** Remove the view's data, which must not appear under another address. */
 function clearView() {
   const section = $(viewId());
   VIEWS[viewId()].reset?.();
@@ -84,7 +92,7 @@ function navigate() {
   if (isOtherPage) clearView();
   if (isKnown) route = next;
   history.replaceState(null, "", href(route.parts, route.filters));
-  if (token) signIn(token, token === localStorage.getItem(STORAGE_KEY));
+  if (token) signIn(token);
 
   for (const id of Object.keys(VIEWS)) $(id).hidden = id !== viewId();
   for (const link of menu) set(link, { "aria-current": link.hash === `#/${route.parts[0]}` && "page" });
@@ -212,42 +220,59 @@ setInterval(() => {
 // -- signing in -----------------------------------------------------------------------------------------------------
 
 /** The address stays, so that a shared link leads to its view after signing in. */
-function switchToken(token) {
-  useToken(token, () => signOut("This token is invalid, expired or revoked."));
-  clearView();
-  mesh = null;
-  $("main").hidden = $("menu").hidden = $("status").hidden = $("alarm").hidden = true;
-  $("welcome").hidden = Boolean(token);
-  $("leave").hidden = !token;
+function signIn(token, isRemembered) {
+  storeToken(token, isRemembered);
+  if (token === currentToken()) return;
+  if (currentToken()) return reload();
+  useToken(token, () => {
+    forgetInvalidToken("This token is invalid, expired or revoked.");
+    reload();
+  });
+  $("welcome").hidden = true;
+  $("leave").hidden = false;
   follow();
 }
 
-function signIn(token, isRemembered) {
-  (isRemembered ? localStorage : sessionStorage).setItem(STORAGE_KEY, token);
-  switchToken(token);
+/** Drop everything that was shown or typed. It is hidden first, because the gateway may be slow to send the page. */
+function reload() {
+  document.body.hidden = true;
+  document.title = "zmesh";
+  useToken("", () => {});
+  following.abort();
+  location.reload();
 }
 
-function signOut(reason = "") {
-  sessionStorage.removeItem(STORAGE_KEY);
-  localStorage.removeItem(STORAGE_KEY);
-  switchToken("");
-  document.title = "zmesh";
-  write($("refusal"), reason);
-  $("token").focus();
+/** The address is dropped too, because its filters fill forms. */
+function reloadAtOverview() {
+  history.replaceState(null, "", href(["overview"]));
+  reload();
+}
+
+function followOtherTabs() {
+  if (!hasSignedOutElsewhere()) return;
+  forgetOwnToken();
+  reloadAtOverview();
 }
 
 $("entry").addEventListener("submit", (event) => {
   event.preventDefault();
-  write($("refusal"), "");
   const typed = $("token").value;
-  signIn(tokenIn(typed) ?? typed.trim(), $("remember").checked);
+  const token = tokenIn(typed) ?? typed.trim();
+  if (token) signIn(token, $("remember").checked);
   $("token").value = "";
 });
-$("leave").addEventListener("click", () => signOut());
+$("leave").addEventListener("click", () => {
+  forgetAllTokens();
+  reloadAtOverview();
+});
+window.addEventListener("storage", followOtherTabs);
+window.addEventListener("pageshow", followOtherTabs); // the browser may have kept the page for its back button
 
 navigate();
-if (!currentToken()) {
-  const stored = sessionStorage.getItem(STORAGE_KEY) ?? localStorage.getItem(STORAGE_KEY);
-  if (stored) switchToken(stored);
-  else signOut();
+if (hasSignedOutElsewhere()) followOtherTabs();
+else if (storedToken()) signIn(storedToken());
+else {
+  $("welcome").hidden = false;
+  write($("refusal"), takeNotice());
+  $("token").focus();
 }

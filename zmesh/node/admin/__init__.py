@@ -17,6 +17,7 @@ one kind of request. Their results name the nodes that did not answer.
 - ``pairing``: admits a nearby machine by a short code.
 - ``auditor``: writes the audit log.
 - ``refusals``: rate-limits the audit entries for refused clients.
+- ``client_commands``: does the same for the actions of clients with a token.
 - ``witness``: countersigns the audit logs of other nodes.
 - ``audit_search``: searches the audit logs of all machines.
 """

@@ -25,6 +25,7 @@ from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.node.admin.client_commands import ClientCommand, CommandLimiter
 from zmesh.node.admin.refusals import RefusalCounter
 from zmesh.node.admin.witness import ANSWER_S, Witness, WitnessClient
 from zmesh.node.environment import NodeHome
@@ -122,6 +123,7 @@ class Auditor:
         # Frontends, such as the gateway, count here what they refuse their clients. The policy has its own counters.
         self.refusals = RefusalCounter()
         self.summary = RefusalSummary(self._runtime, self._writer, control_plane_counts, self.refusals)
+        self._commands = CommandLimiter()
         self._next_summary_at = 0.0
         self.integrity = LogIntegrity(plane, registry, home, files, rpc, self._writer)
 
@@ -141,6 +143,7 @@ class Auditor:
             await self._rulings.record_new()
             self.summary.write(is_last=True)
             self.summary.write_frontend_refusals(is_last=True)
+            self._write_commands(self._commands.take(self._runtime.clock(), is_last=True))
             self.record(AuditEvent.NODE_STOPPED, self._runtime.node_id)
             await in_thread(self._log.close)
 
@@ -156,6 +159,7 @@ class Auditor:
         self._next_summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
         self.summary.write()
         self.summary.write_frontend_refusals()
+        self._write_commands(self._commands.take(now))
         # On a busy machine, reading the rulings can take longer than the interval.
         if not self._rulings.is_reading:
             self._rulings.is_reading = True
@@ -176,6 +180,14 @@ class Auditor:
         """Write an entry for an action that this node's own program has performed on the node."""
         if count:
             self.record(event, self._runtime.node_id, count=count, outcome=outcome, rule="the node's own program")
+
+    def record_client_command(self, command: ClientCommand) -> None:
+        """Write an entry for an action of a gateway's client."""
+        self._write_commands(self._commands.add(command, self._runtime.clock()))
+
+    def _write_commands(self, counted: list[tuple[ClientCommand, int]]) -> None:
+        for (who, command, outcome, detail), count in counted:
+            self.record(AuditEvent.COMMAND, who, command, count=count, outcome=outcome, detail=detail)
 
     # -- events --------------------------------------------------------------------------------------------------------
 

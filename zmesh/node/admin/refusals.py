@@ -31,32 +31,37 @@ class FrontendRefusal(NamedTuple):
     frontend: str
 
 
-class _EntryBucket:
-    """A token bucket that rate-limits audit entries, with the refusals that are waiting to be written."""
+class EntryBucket[T]:
+    """A token bucket that rate-limits audit entries, with the events that are waiting to be written.
 
-    def __init__(self, who: str, now: float) -> None:
-        self._overflow = FrontendRefusal(who, "", TOO_MANY, "")
-        self._waiting: Counter[FrontendRefusal] = Counter()
-        self._allowed_entries = float(BURST_ENTRIES)
+    Events for which there is no room to wait are counted as ``overflow``.
+    """
+
+    def __init__(self, overflow: T, burst_entries: int, now: float) -> None:
+        self._overflow = overflow
+        self._burst_entries = burst_entries
+        self._waiting: Counter[T] = Counter()
+        self._allowed_entries = float(burst_entries)
         self._refilled_at = now
 
-    def add(self, refusal: FrontendRefusal) -> None:
-        has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
-        self._waiting[refusal if has_room else self._overflow] += 1
+    def add(self, event: T) -> None:
+        has_room = event in self._waiting or len(self._waiting) < MAX_WAITING
+        self._waiting[event if has_room else self._overflow] += 1
 
-    def take(self, now: float, *, is_last: bool) -> list[tuple[FrontendRefusal, int]]:
-        """Remove and return the oldest refusals that the rate limit allows, or all of them with ``is_last``."""
-        self._allowed_entries = min(BURST_ENTRIES, self._allowed_entries + (now - self._refilled_at) / ENTRY_INTERVAL_S)
+    def take(self, now: float, *, is_last: bool) -> list[tuple[T, int]]:
+        """Remove and return the oldest events that the rate limit allows, or all of them with ``is_last``."""
+        refill = (now - self._refilled_at) / ENTRY_INTERVAL_S
+        self._allowed_entries = min(self._burst_entries, self._allowed_entries + refill)
         self._refilled_at = now
         oldest = list(self._waiting)
         if not is_last:
             oldest = oldest[: max(0, int(self._allowed_entries))]
         self._allowed_entries -= len(oldest)
-        return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
+        return [(event, self._waiting.pop(event)) for event in oldest]
 
     @property
     def is_unused(self) -> bool:
-        return not self._waiting and self._allowed_entries >= BURST_ENTRIES
+        return not self._waiting and self._allowed_entries >= self._burst_entries
 
 
 class RefusalCounter:
@@ -70,7 +75,7 @@ class RefusalCounter:
     def __init__(self) -> None:
         # The number of refusals, by frontend and cause.
         self.counts: Counter[tuple[str, str]] = Counter()
-        self._buckets: dict[str, _EntryBucket] = {}
+        self._buckets: dict[str, EntryBucket[FrontendRefusal]] = {}
 
     def add(self, refusal: FrontendRefusal, cause: str, now: float) -> None:
         """Count a refusal. It is logged only if it has a ``who``."""
@@ -85,7 +90,7 @@ class RefusalCounter:
         if who not in self._buckets and not (who.startswith("token ") and len(self._buckets) < MAX_NAMED):
             who = OTHERS
         if who not in self._buckets:
-            self._buckets[who] = _EntryBucket(who, now)
+            self._buckets[who] = EntryBucket(FrontendRefusal(who, "", TOO_MANY, ""), BURST_ENTRIES, now)
         # Keep one character too many, so that the audit log still marks the text as truncated.
         self._buckets[who].add(refusal._replace(what=refusal.what[: MAX_TEXT + 1]))
 
