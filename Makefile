@@ -129,6 +129,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/throughput.py --runs 3 --scale 5 --json perf/results/throughput.json
 	$(BIN)/python perf/throughput.py --fan-out 8 --runs 3 --scale 5 --json perf/results/fan-out-8.json
 	$(BIN)/python perf/latency.py --runs 3 --scale 5 --json perf/results/latency.json
+	$(BIN)/python perf/survey.py --rival none --json perf/results/survey.json
 	$(BIN)/python perf/streams.py --json perf/results/streams.json
 	$(BIN)/python perf/gateway.py --json perf/results/gateway.json
 	$(BIN)/python perf/gateway.py --case /functions --json perf/results/many-functions.json

@@ -364,11 +364,16 @@ CASES: dict[str, tuple[Sequence[Role], Sequence[Role]]] = {
     "black-box/64": ((publish, broker, pull), (publish, share, pull)),
     "transfer/65536": ((transfer_server, transfer), (push, pull)),
 }
-OTHER_GOALS = {"hub-to-peer/64": 0.7, "peer-to-hub/64": 0.7, "gap-detection/64": 0.9, "transfer/65536": 0.9}
+# A run of these cases sends less than the limit of a publisher's queue, so that nothing is dropped.
+LARGE_BYTES, LARGE_MESSAGES = 256 * 1024, 800
+for name in ("hub-to-peer", "peer-to-hub", "plain-publisher", "suicidal-snail", "gap-detection", "espresso"):
+    CASES[f"{name}/{LARGE_BYTES}"] = CASES[f"{name}/64"]
+COUNTS = {"1": REQUESTS, "64": MESSAGES, "65536": CHUNKS, str(LARGE_BYTES): LARGE_MESSAGES}
+OTHER_GOALS = {"hub-to-peer": 0.7, "peer-to-hub": 0.7, "gap-detection": 0.9, "transfer": 0.9}
 GOALS = [
     Goal(case, "p50_us", BARE, at_most=1.2)
     if case.endswith("/1")
-    else Goal(case, "messages_per_second", BARE, OTHER_GOALS.get(case, 0.8))
+    else Goal(case, "messages_per_second", BARE, OTHER_GOALS.get(case.partition("/")[0], 0.8))
     for case in CASES
 ]
 
@@ -389,8 +394,7 @@ def measure(*jobs: Job) -> Measured:
 def contenders(case: str, scale: float) -> Iterator[Contender]:
     """Yield the two contenders of a benchmark case: the zmesh pattern, and its equivalent in plain pyzmq."""
     pattern, size = case.split("/")
-    count = REQUESTS if size == "1" else MESSAGES if size == "64" else CHUNKS
-    job = Job("", max(100, int(count * scale)), max(int(size), 64), WARMUP, pattern=pattern, transport=TCP)
+    job = Job("", max(100, int(COUNTS[size] * scale)), max(int(size), 64), WARMUP, pattern=pattern, transport=TCP)
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
         yield paired(measure, variant, job, *(role.__name__ for role in roles), system=system)
 

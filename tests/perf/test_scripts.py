@@ -270,6 +270,15 @@ def test_a_value_that_a_watch_skips_counts_as_seen_with_the_next_one() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("namespaces")
+def test_survey_measures_each_interface_beside_another_checkout(rows_of: Any) -> None:
+    cases = ("--case", "call/dataclass/x1", "--case", "receive/flood", "--case", "pack/model")
+    rows = rows_of("survey.py", *cases, "--rival", "none", "--scale", 0.01, "--against", ROOT)
+    interfaces = ("node", "async", "blocking", "http", "websocket")
+    assert ratios_in(rows, "cpu_us_total") == {"node / library", *(f"{each} / other {each}" for each in interfaces)}
+
+
+@pytest.mark.slow
 def test_streams_are_compared_with_sends(rows_of: Any) -> None:
     rows = rows_of("streams.py", "--case", "stream/64", "--loop", "asyncio", "--scale", 0.01)
     assert ratios_in(rows, "messages_per_second")
