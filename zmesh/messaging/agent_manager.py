@@ -94,7 +94,7 @@ class AgentManager:
         self.local = plane.local  # This outbox leads to the agents of this node.
 
         # Create the components that all agents share: for load balancing, requests, groups and health checks.
-        loads = LoadReports(runtime, plane.mailboxes, control, self._agents_with_capabilities)
+        loads = LoadReports(runtime, plane.mailboxes, control, self._has_capability)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
         self.slot_requester = SlotRequester(plane, registry, self.router)
         self.slot_server = SlotServer(plane)
@@ -282,8 +282,9 @@ class AgentManager:
         await self.recipients.reporter.forget(agent, groups)
         await self.health.forget(agent_id)
 
-    def _agents_with_capabilities(self) -> list[int]:
-        return [agent_id for agent_id, agent in self.agents.by_id.items() if agent.capabilities]
+    def _has_capability(self, agent_id: int) -> bool:
+        agent = self.agents.by_id.get(agent_id)
+        return agent is not None and bool(agent.capabilities)
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
         """Return the load and the circuit breaker state of each agent that has ``capability``."""

@@ -74,6 +74,8 @@ class NodeRuntime:
         self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S
         self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
+        # The ids of the agents that are busy, or have just had a message or a failure: see ``Mailboxes.busy``.
+        self.active_agents: dict[int, None] = {}
         # This node's workers count their finished jobs here.
         self.ended_jobs = {"done": 0, "failed": 0}
         self.history = HistoryRecorder(self.clock, self.wall_ms)

@@ -638,11 +638,11 @@ TIMED_OUT: Final = "RequestTimeout: the agent did not reply before the caller's 
 class AgentFailures:
     """The messages whose handler raised, and the requests that timed out, in one agent."""
 
-    __slots__ = ("_clock", "_wall_ms", "count", "errors")
+    __slots__ = ("_agent_id", "_runtime", "count", "errors")
 
-    def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
-        self._clock = clock
-        self._wall_ms = wall_ms
+    def __init__(self, agent_id: int, runtime: NodeRuntime) -> None:
+        self._agent_id = agent_id
+        self._runtime = runtime
         self.count = 0
         # Maps the most recent distinct errors to when each last occurred, oldest first.
         self.errors: BoundedTable[str, int] = BoundedTable(MAX_RECENT_ERRORS)
@@ -653,7 +653,7 @@ class AgentFailures:
 
     def count_abandoned(self, deadline: float | None, count: int = 1) -> None:
         """Count abandoned requests as timeouts, unless their requester has cancelled them well before the deadline."""
-        if count and deadline is not None and self._clock() > deadline - DEADLINE_TOLERANCE_S:
+        if count and deadline is not None and self._runtime.clock() > deadline - DEADLINE_TOLERANCE_S:
             self._add(TIMED_OUT, count)
 
     def answered_late(self) -> None:
@@ -661,7 +661,8 @@ class AgentFailures:
 
     def _add(self, error: str, count: int) -> None:
         self.count += count
-        self.errors.put(error, self._wall_ms(), as_newest=True)
+        self.errors.put(error, self._runtime.wall_ms(), as_newest=True)
+        self._runtime.active_agents[self._agent_id] = None
 
 
 class FailureReporter:
@@ -671,7 +672,7 @@ class FailureReporter:
         self._agent_id = agent_id
         self._handler = handler
         self._is_resumable = is_resumable(handler)
-        self.failures = AgentFailures(runtime.clock, runtime.losses.wall_ms)
+        self.failures = AgentFailures(agent_id, runtime)
         self._answers = answers
         self._statistics = runtime.statistics
         self._losses = runtime.losses

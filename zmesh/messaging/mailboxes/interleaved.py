@@ -158,6 +158,7 @@ async def _run_interleaved(  # noqa: C901  # A call would slow every message.
     """
     handlers = mailboxes.handlers
     statistics = runtime.statistics
+    active_agents = runtime.active_agents
     # The policy is known to allow these (node, sender, receiver) triples.
     admitted: Container[object] = runtime.access.admitted
     batch = call.batch
@@ -182,6 +183,7 @@ async def _run_interleaved(  # noqa: C901  # A call would slow every message.
             call.needs_general_path = True
             return
         mailbox.delivered += 1
+        active_agents[mailbox.agent_id] = None
         statistics.messages_delivered += 1
         calls.starting_batch = batch
         call.mailbox = mailbox

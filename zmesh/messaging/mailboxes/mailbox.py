@@ -53,6 +53,7 @@ class Mailbox:
         self.clock = runtime.clock
         self._timers = runtime.timers
         self._statistics = runtime.statistics
+        self._active_agents = runtime.active_agents
         self._awaited_outcomes = runtime.losses.watched
         self.delivered = 0
         self.closed = False
@@ -166,6 +167,7 @@ class Mailbox:
             self.calls.load_observer.arrived(batch)
         batch.position = self.delivered
         self.delivered += batch.left
+        self._active_agents[self.agent_id] = None
         self._statistics.messages_delivered += batch.left
         is_held = self.turns.calls_to_watch and self.turns.must_wait()
         if is_held or self.runner.handler is None or self._batches.length > 0 or self.calls.is_saturated:
@@ -238,7 +240,7 @@ class Mailbox:
         self.backlog.drop_unwanted(now)
         if not self.drops:
             self.overfill.update(now, self.delivered - self.backlog.load)
-        # A subscriber is swept only while it has a backlog or ``is_subscriber_busy``, so it always has work.
+        # A subscriber is swept only while it ``needs_sweep``, so it always has work.
         is_progress_expected = not self.is_paused if self.subscriber else (self.calls.suspended and self.backlog)
         if self.calls.stalled_since is None or not is_progress_expected:
             self.calls.stalled_since = now
@@ -248,8 +250,12 @@ class Mailbox:
         return now - self.calls.stalled_since
 
     @property
-    def is_subscriber_busy(self) -> bool:
-        """Whether ``sweep`` must check this subscriber for a stall, even with an empty backlog."""
+    def needs_sweep(self) -> bool:
+        """Whether the mailbox has a backlog, or belongs to a subscriber that may be stalled without one."""
+        if self._batches.length:
+            return True
+        if not self.subscriber:
+            return False
         is_reader_still_stalled = self.runner.handler is None and self.calls.stalled_since is not None
         return self.calls.is_saturated or is_reader_still_stalled
 
@@ -291,6 +297,7 @@ class Mailbox:
         self.calls.resume()
         batch = Batch(iter(first), len(first), UNMETERED, reply_to=None, credit_bytes=0, deadline=None, end=len(first))
         self.backlog.put_back(batch)
+        self._active_agents[self.agent_id] = None
         self.runner.schedule.request()
         self.backlog.notify_ready()
 

@@ -32,8 +32,7 @@ RECHECK_POLICY_S: Final = 0.25
 # ``wait_for_turns`` polls at this interval. An event would slow down every handler.
 TURNS_POLL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.1
-# Sweeps become rarer in a large node, so that they take a bounded share of its time. A busy mailbox costs the most.
-SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
+# Sweeps become rarer with many busy mailboxes, so that they take a bounded share of the node's time.
 SWEEP_INTERVAL_PER_BUSY_MAILBOX_S: Final = 2e-3
 
 _SenderId = tuple[str, int]  # A node id and an agent id identify a sender.
@@ -44,6 +43,9 @@ class Mailboxes(dict[int, Mailbox]):
 
     A periodic sweep drops expired messages and reports agents whose handlers are stuck. When the policy changes,
     waiting messages are authorized again.
+
+    Periodic work never visits an idle agent. A mailbox adds its id to ``NodeRuntime.active_agents`` with each message
+    or failure, and ``busy`` removes the id when the mailbox has nothing left to do.
     """
 
     def __init__(self, runtime: NodeRuntime) -> None:
@@ -54,6 +56,8 @@ class Mailboxes(dict[int, Mailbox]):
         self._latest_policy_pass: _PolicyPass | None = None
         self._sweep_at = 0.0
         self._stuck_agents: dict[int, None] = {}
+        # These agents were active since the last call of ``take_used``.
+        self._used_agents: dict[int, None] = {}
         runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
         runtime.timers.add(self._sweep)
 
@@ -71,6 +75,24 @@ class Mailboxes(dict[int, Mailbox]):
         mailbox = Mailbox(agent_id, handler, concurrency, limit, overflow, self._runtime, self.handlers, takes_views)
         self[agent_id] = mailbox
         return mailbox
+
+    def busy(self) -> list[Mailbox]:
+        """Return the mailboxes that have a suspended handler, or that need a sweep."""
+        active_agents = self._runtime.active_agents
+        if not active_agents:
+            return []
+        self._used_agents |= active_agents
+        mailboxes = filter(None, map(self.get, active_agents))
+        busy = [mailbox for mailbox in mailboxes if mailbox.running or mailbox.needs_sweep]
+        active_agents.clear()
+        active_agents.update({mailbox.agent_id: None for mailbox in busy})
+        return busy
+
+    def take_used(self) -> list[Mailbox]:
+        """Return the mailboxes that were busy, or had a message or a failure, since the previous call."""
+        used_agents = self._used_agents | self._runtime.active_agents
+        self._used_agents = {}
+        return [self[agent_id] for agent_id in used_agents if agent_id in self]
 
     async def wait_for_turns(self, mailbox: Mailbox) -> None:
         """Wait until a handler that blocks the event loop has begun the messages that are in its backlog now."""
@@ -126,13 +148,8 @@ class Mailboxes(dict[int, Mailbox]):
         incidents = self._runtime.incidents
         stuck_before = self._stuck_agents
         self._stuck_agents = {}
-        busy_mailboxes = [
-            mailbox
-            for mailbox in self.values()
-            if mailbox.backlog or (mailbox.subscriber and mailbox.is_subscriber_busy)
-        ]
-        interval_s = max(SWEEP_INTERVAL_S, len(busy_mailboxes) * SWEEP_INTERVAL_PER_BUSY_MAILBOX_S)
-        self._sweep_at = now + interval_s + len(self) * SWEEP_DELAY_PER_MAILBOX_S
+        busy_mailboxes = [mailbox for mailbox in self.busy() if mailbox.needs_sweep]
+        self._sweep_at = now + max(SWEEP_INTERVAL_S, len(busy_mailboxes) * SWEEP_INTERVAL_PER_BUSY_MAILBOX_S)
         for mailbox in busy_mailboxes:
             agent_id = mailbox.agent_id
             waited_s = mailbox.sweep(now)

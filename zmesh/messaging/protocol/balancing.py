@@ -196,10 +196,46 @@ MAX_CACHED_RENDEZVOUS_KEYS: Final = 4096
 T = TypeVar("T", bound=Target)
 
 
-def rendezvous_score(agent_id: int, key: str) -> int:
-    """Return an agent's rendezvous hash for a key. The highest score wins (Thaler and Ravishankar, 1996)."""
-    text = f"{agent_id}\0{key}".encode("utf-8", "surrogatepass")
-    return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
+def rendezvous_hashes(targets: Sequence[Target], key: str) -> list[bytes]:
+    """Return each agent's hash for a key. The highest wins (Thaler and Ravishankar, 1996)."""
+    encoded = key.encode("utf-8", "surrogatepass")
+    return [blake2b(b"%d\0%b" % (target.agent_id, encoded), digest_size=8).digest() for target in targets]
+
+
+class Rendezvous(Generic[T]):
+    """Rendezvous hashing that remembers the winner of each recent key, also when agents come and go.
+
+    A winner has beaten all agents of its time. So while it remains, only the agents that have arrived since can take
+    its key, and no other agent is hashed again.
+    """
+
+    def __init__(self) -> None:
+        self._candidates: dict[T, None] = {}
+        self._arrivals: list[T] = []
+        # Each key has its winner, and the length that ``_arrivals`` had when it won.
+        self._winners: BoundedCache[str, tuple[T, int]] = BoundedCache(MAX_CACHED_RENDEZVOUS_KEYS)
+
+    def set_candidates(self, candidates: dict[T, None]) -> None:
+        if self._winners:
+            self._arrivals += [target for target in candidates if target not in self._candidates]
+        self._candidates = candidates
+        if len(self._arrivals) > len(candidates):
+            # Hashing all candidates is now cheaper than catching up.
+            self._arrivals.clear()
+            self._winners.clear()
+
+    def choose(self, key: str) -> T:
+        winner, arrivals_seen = self._winners.get(key, (None, 0))
+        if winner is None or winner not in self._candidates:
+            contenders = list(self._candidates)
+        elif arrivals_seen < len(self._arrivals):
+            contenders = [winner, *filter(self._candidates.__contains__, self._arrivals[arrivals_seen:])]
+        else:
+            return winner
+        hashes = rendezvous_hashes(contenders, key)
+        winner = contenders[hashes.index(max(hashes))]
+        self._winners.put(key, (winner, len(self._arrivals)))
+        return winner
 
 
 class Chooser(Generic[T]):
@@ -214,6 +250,7 @@ class Chooser(Generic[T]):
         self._next_index = 0
         self._fraction = 0.0
         self._sessions: BoundedTable[str, T] = BoundedTable(MAX_SESSIONS)
+        self._hashed_keys: Rendezvous[T] = Rendezvous()
 
         # The caches below are derived from this list of candidates, and are rebuilt when ``choose`` gets a different
         # list object.
@@ -223,7 +260,6 @@ class Chooser(Generic[T]):
         # This lists the candidates twice, so that a slice can wrap around.
         self._ring: list[T] = []
         self._candidate_set: dict[T, None] = {}
-        self._rendezvous_cache: BoundedCache[str, T] = BoundedCache(MAX_CACHED_RENDEZVOUS_KEYS)
 
         self._strategies: dict[Choice, Callable[[Sequence[T], str], T]] = {
             Choice.ROUND_ROBIN: self._round_robin,
@@ -248,7 +284,7 @@ class Chooser(Generic[T]):
         self._near = [target for target in candidates if target.distance == lowest]
         self._candidate_set = dict.fromkeys(candidates)
         self._ring = [*candidates, *candidates]
-        self._rendezvous_cache.clear()
+        self._hashed_keys.set_candidates(self._candidate_set)
 
     def _round_robin(self, candidates: Sequence[T], _key: str) -> T:
         index = self._next_index
@@ -294,12 +330,8 @@ class Chooser(Generic[T]):
         point = int(self._fraction * total_weight)
         return candidates[bisect_right(self._cumulative_weights, point)]
 
-    def _rendezvous(self, candidates: Sequence[T], key: str) -> T:
-        chosen = self._rendezvous_cache.get(key)
-        if chosen is None:
-            chosen = max(candidates, key=lambda target: rendezvous_score(target.agent_id, key))
-            self._rendezvous_cache.put(key, chosen)
-        return chosen
+    def _rendezvous(self, _candidates: Sequence[T], key: str) -> T:
+        return self._hashed_keys.choose(key)
 
     def _sticky(self, candidates: Sequence[T], key: str) -> T:
         sessions = self._sessions

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from heapq import nlargest
 from math import inf
 from typing import Final, Protocol
@@ -13,8 +13,8 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import Loads
 
 LOADS_INTERVAL_S: Final = 0.1  # Heartbeats are never more frequent than this.
-# Each report visits every agent, so a node with thousands reports less often. Its cost per second is then bounded.
-INTERVAL_PER_AGENT_S: Final = 5e-4
+# A node with thousands of busy agents reports less often, which bounds the cost per second.
+INTERVAL_PER_BUSY_AGENT_S: Final = 5e-4
 
 
 class LoadChannel(Protocol):
@@ -31,13 +31,13 @@ class LoadReports:
     """Reports this node's busiest agents ten times per second while any is busy, and reads other nodes' reports."""
 
     def __init__(
-        self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadChannel, choosable: Callable[[], Iterable[int]]
+        self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadChannel, is_choosable: Callable[[int], bool]
     ) -> None:
-        """``choosable`` returns the agents of this node that have a capability."""
+        """``is_choosable`` says whether an agent of this node has a capability."""
         self._node_id = runtime.node_id
         self._mailboxes = mailboxes
         self._control = control
-        self._choosable = choosable
+        self._is_choosable = is_choosable
         self._reported: Loads = ()
         self._report_at = 0.0
         runtime.timers.add(self._report, LOADS_INTERVAL_S)
@@ -45,8 +45,9 @@ class LoadReports:
     def _report(self, now: float) -> float:
         if now < self._report_at:
             return self._report_at
-        loads = [(agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable()]
-        self._report_at = now + len(loads) * INTERVAL_PER_AGENT_S
+        busy = [mailbox.agent_id for mailbox in self._mailboxes.busy()]
+        loads = [(agent_id, self.load_of(agent_id, self._node_id)) for agent_id in filter(self._is_choosable, busy)]
+        self._report_at = now + len(busy) * INTERVAL_PER_BUSY_AGENT_S
         busiest = nlargest(MAX_LOADS, loads, key=_busiest_then_lowest_id)
         current = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
         if current != self._reported:

@@ -11,13 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.calls import counting_calls
 from zmesh.base.model import Choice
 from zmesh.messaging.protocol.balancing import (
     MAX_CACHED_RENDEZVOUS_KEYS,
     MAX_SESSIONS,
     Chooser,
     Target,
-    rendezvous_score,
+    rendezvous_hashes,
 )
 
 KEYS = [f"user-{number}" for number in range(2000)]
@@ -136,8 +137,30 @@ def test_rendezvous_gives_everybody_about_as_many_keys_and_moves_one_in_n() -> N
 
 def test_every_node_gives_a_key_to_the_same_agent() -> None:
     """What docs/design/05-routing.md fixes for other implementations."""
-    assert rendezvous_score(7, "user-1") == 16881776043623041585
-    assert max(range(8), key=lambda agent_id: rendezvous_score(agent_id, "user-1")) == 7
+    assert int.from_bytes(rendezvous_hashes(targets(8), "user-1")[7]) == 16881776043623041585
+    assert chooser().choose(targets(8), Choice.RENDEZVOUS, "user-1").agent_id == 7
+
+
+@given(st.lists(st.tuples(st.sets(st.integers(0, 11), min_size=1), st.sets(st.sampled_from(KEYS[:6])))))
+def test_a_remembered_key_goes_where_a_new_sender_sends_it(history: list[tuple[set[int], set[str]]]) -> None:
+    everyone, one = targets(12), chooser()
+    for agent_ids, keys in history:
+        present = [everyone[agent_id] for agent_id in sorted(agent_ids)]
+        one.choose(present, Choice.ROUND_ROBIN)
+        for key in sorted(keys):
+            assert one.choose(present, Choice.RENDEZVOUS, key) is chooser().choose(present, Choice.RENDEZVOUS, key)
+
+
+def test_a_known_key_is_hashed_only_for_the_agents_that_have_arrived() -> None:
+    *crowd, newcomer = targets(1000)
+    one = chooser()
+    winners = [one.choose(crowd, Choice.RENDEZVOUS, key) for key in KEYS[:10]]
+    leaver = next(target for target in crowd if target not in winners)
+    changed = [target for target in (*crowd, newcomer) if target is not leaver]
+    with counting_calls() as calls:
+        for key in KEYS[:10] * 3:
+            one.choose(changed, Choice.RENDEZVOUS, key)
+    assert calls["blake2b.digest"] == 10 * 2
 
 
 def test_remembered_keys_are_bounded() -> None:
