@@ -14,6 +14,7 @@ decodes, and pydantic validates its own models and metadata.
 - ``classes``: the names of classes in payloads, and the subclass that a name selects.
 - ``checks``: rejects invalid values that msgspec and pydantic accept.
 - ``sending``: what is checked, and which classes are named, before a value is encoded.
+- ``named_maps``: the fast path for one instance with its class name.
 - ``declared``: reduces a value to its declared fields, for JSON and the gateway.
 - ``unknown_fields``: keeps the stored fields that only a newer version of a class knows.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.

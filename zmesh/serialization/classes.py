@@ -183,15 +183,16 @@ def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason
     return f"an instance of {name!r:.200} arrives as `{arrives_as.__name__}`, {loss}: {reason}"
 
 
-def warn_of_undeclared_attributes(value: object) -> None:
-    """Warn if an instance has attributes that are not sent, because they are not declared as fields.
-
-    That happens if a subclass of a dataclass lacks ``@dataclass``, and sets attributes in its own ``__init__``.
-    """
-    cls = type(value)
-    has_own_init = "__init__" in vars(cls)
+def may_have_undeclared_attributes(cls: type) -> bool:
+    """Whether a class has its own ``__init__``, but lacks a decorator such as ``@dataclass`` to declare its fields."""
     is_decorated = "__dataclass_fields__" in vars(cls) or "__attrs_attrs__" in vars(cls)
-    if is_decorated or not has_own_init:
+    return "__init__" in vars(cls) and not is_decorated
+
+
+def warn_of_undeclared_attributes(value: object) -> None:
+    """Warn if an instance has attributes that are not sent, because they are not declared as fields."""
+    cls = type(value)
+    if not may_have_undeclared_attributes(cls):
         return
 
     attributes = getattr(value, "__dict__", {})

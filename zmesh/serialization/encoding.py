@@ -42,6 +42,7 @@ from zmesh.serialization.declared import reduce_to_declared
 from zmesh.serialization.graph import ARGUMENTS_MODULE, Flavor, Record, Type
 from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
+from zmesh.serialization.named_maps import NamedMaps
 from zmesh.serialization.resolver import CACHED_TYPES, resolve
 from zmesh.serialization.wire import UNWRITABLE, Payload, is_json, write
 
@@ -284,6 +285,11 @@ class Writer:
             # No class needs a name. But the extra keys of a ``TypedDict`` arrive only if the payload lists them.
             if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
                 return data
+        elif entry := sending.subclass_entry(self._type, type(value)):
+            # The general path below drops an undeclared field that cannot be serialized.
+            with suppress(Mismatch, *UNWRITABLE):
+                if named_map := entry.appended_to(wire.write_msgpack(value)):
+                    return named_map
         named = sending.with_class_names(self._type, value)
         has_added_names = named is not value
         if not has_added_names:
@@ -343,7 +349,8 @@ class Reader:
     msgspec, unless one of these cases sends it to the loader:
 
     - The type has something that msgspec cannot check. The constructor decides that.
-    - The payload has the mark of a class name or of a UTC offset, which msgspec would drop.
+    - The payload has the mark of a class name or of a UTC offset, which msgspec would drop. ``NamedMaps`` takes over
+      if the only name is that of the value itself.
     - msgspec meets an array that it cannot build, or may have rounded an integer to a float.
     - msgspec refuses the value. Only ``read`` handles this case: ``quickly`` raises.
 
@@ -373,7 +380,7 @@ class Reader:
         self._decode_json: Callable[[Payload], Any] | None = None
         # The hot path calls this function to read MessagePack. If it raises ``UNREADABLE``, the caller falls back on
         # ``read``.
-        self.quickly: Callable[[Payload], Any] = self._read_with_loader
+        self.quickly: Callable[[Payload], Any] = self._read_without_msgspec
         if node.is_for_msgspec:
             self._use_msgspec()
 
@@ -428,6 +435,21 @@ class Reader:
         decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
         return Loader(decoded, self._sender_members).load_whole(self.type, decoded.value)
 
+    def _read_without_msgspec(self, payload: Payload) -> Any:
+        """Read a type that msgspec cannot decode as a whole, such as a union of dataclasses."""
+        instance = self._read_named_map(payload)
+        return self._read_with_loader(payload) if instance is None else instance
+
+    def _read_named_map(self, payload: Payload) -> Any:
+        """Return the instance if a small payload is one map with the name of a loaded class, and otherwise None."""
+        if type(payload) is not bytes or len(payload) >= wire.SMALL_BYTES:
+            return None
+        try:
+            return self._named_maps.read(payload)
+        except UNREADABLE:
+            # The loader either builds a base class instead, or explains the error.
+            return None
+
     def _read_msgpack_checked(self, payload: Payload) -> Any:
         """Decode with msgspec, but switch to the loader wherever msgspec's result may be inexact."""
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES
@@ -454,6 +476,9 @@ class Reader:
         The loader cannot read a map as the key of a dict, nor several hundred levels. msgspec is the fallback for
         those.
         """
+        instance = self._read_named_map(payload)
+        if instance is not None:
+            return instance
         with suppress(TypeError, msgspec.DecodeError, RecursionError):
             return self._read_with_loader(payload)
         try:
@@ -570,6 +595,10 @@ class Reader:
                 if classes.are_twins(one, other) and not issubclass(other.cls, one.cls):
                     found[union, one.cls] = other.cls
         return found
+
+    @cached_property
+    def _named_maps(self) -> NamedMaps:
+        return NamedMaps(self.type, lambda kind: Reader(kind).quickly)
 
     @cached_property
     def _snapshots(self) -> Snapshots:

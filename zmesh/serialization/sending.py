@@ -44,6 +44,7 @@ from zmesh.serialization import classes, graph, wire
 from zmesh.serialization.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
 from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import Mismatch, name_of, warn_once
+from zmesh.serialization.named_maps import NameEntry
 from zmesh.serialization.references import Schema, subschemas
 from zmesh.serialization.resolver import CACHED_TYPES
 from zmesh.serialization.unions import member_name, member_to_encode
@@ -51,6 +52,8 @@ from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
+# msgspec encodes the instances of these classes itself, with one key for each field.
+_MAP_FLAVORS: Final = (Flavor.DATACLASS, Flavor.ATTRS, Flavor.STRUCT)
 # A search looks for cycles only below this depth, which most values never reach.
 _LEVELS_WITHOUT_CYCLE_CHECK: Final = 3
 
@@ -111,11 +114,33 @@ def _prepare_subclass_instance(declared: Record, value: Any) -> Any:
         except wire.UNWRITABLE as error:
             warn_once(f"an instance of {classes.full_name(cls)!r} is sent without its field {key!r}: {error}")
             del data[key]
-    return data | {CLASS_KEY: [declared.cls.__name__, *classes.lineage(cls), *_undeclared_marks(declared, data)]}
+    return data | {CLASS_KEY: _subclass_names(declared, cls, data)}
 
 
-def _undeclared_marks(declared: Any, data: dict[Any, Any]) -> list[str]:
-    return [f"{UNDECLARED}{key}" for key in data if key not in declared.keys and key != CLASS_KEY]
+@lru_cache(CACHED_TYPES)
+def subclass_entry(declared: Type, cls: Any) -> NameEntry | None:
+    """Return the names for any instance of ``cls``, if it is a subclass in which nothing else can need a name."""
+    if not isinstance(declared, Record) or declared.flavor not in _MAP_FLAVORS or declared.is_array:
+        return None
+    if cls is declared.cls or not issubclass(cls, declared.cls) or classes.may_have_undeclared_attributes(cls):
+        return None
+    own = classes.record_of(cls, declared)
+    if own is None or own.flavor not in _MAP_FLAVORS or own.is_array:
+        return None
+    if any(field.type.traits & {graph.RECORDS, graph.OVERLAPS} for field in own.fields):
+        return None
+    keys = [field.key for field in own.fields]
+    if own.tag_field:
+        keys.insert(0, own.tag_field)
+    return NameEntry.of(own, _subclass_names(declared, cls, keys))
+
+
+def _subclass_names(declared: Record, cls: Any, keys: Iterable[Any]) -> list[str]:
+    return [declared.cls.__name__, *classes.lineage(cls), *_undeclared_marks(declared, keys)]
+
+
+def _undeclared_marks(declared: Any, keys: Iterable[Any]) -> list[str]:
+    return [f"{UNDECLARED}{key}" for key in keys if key not in declared.keys and key != CLASS_KEY]
 
 
 # -- members of unions -------------------------------------------------------------------------------------------------
@@ -251,6 +276,8 @@ class _Naming(NamedTuple):
     is_named: bool
     # The fields that may contain other instances.
     fields: tuple[str, ...]
+    # The encoded names, if they can simply be appended to the encoded instance.
+    entry: NameEntry | None = None
 
 
 _NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
@@ -303,8 +330,13 @@ def _write_with_names(value: Any, names_all: bool) -> bytes:
     if type(value) in _PLAIN:
         if _is_plain(value):
             return data
-    elif _naming_of(type(value), names_all) == _NOTHING_TO_NAME:
-        return data
+    elif naming := _naming_of(type(value), names_all):
+        if naming.entry is not None:
+            has_named_parts = naming.fields and _needs_names(list(_parts_of(type(value), naming, [value])), names_all)
+            if not has_named_parts and (named_map := naming.entry.appended_to(data)):
+                return named_map
+        elif naming == _NOTHING_TO_NAME:
+            return data
     try:
         named = _with_names(value, names_all)
         return data if named is value else wire.write(named)
@@ -345,7 +377,14 @@ def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | N
     if record is not None:
         field_names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
     custom = custom_fields(cls) if wire.is_model(cls) else ()
-    return _Naming(is_named, tuple(name for name in field_names if name not in custom))
+    entry = None
+    if is_named and record is not None and not classes.may_have_undeclared_attributes(cls):
+        entry = NameEntry.of(record, _names_of(cls))
+    return _Naming(is_named, tuple(name for name in field_names if name not in custom), entry)
+
+
+def _names_of(cls: Any) -> list[str]:
+    return [cls.__name__, *classes.lineage(cls)]
 
 
 def _gets_name(cls: Any, record: Record | None, names_all: bool) -> bool:
@@ -526,7 +565,6 @@ def has_serializer(metadata: Any) -> bool:
 
 def _add_class_name(value: Any, converted: Any) -> Any:
     """Return an instance's data, with its class name if it is a map. ``converted`` is ``value``, or its data."""
-    cls: Any = type(value)
     classes.warn_of_undeclared_attributes(value)
     data = as_data(value, {}) if converted is value else converted
-    return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
+    return data | {CLASS_KEY: _names_of(type(value))} if type(data) is dict else data

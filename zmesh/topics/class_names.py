@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated, Any, Final, TypeGuard, Union, get_args, get_origin
 
@@ -110,10 +109,11 @@ def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> 
     if header:
         # Try the publisher's classes first. The narrowed reader has all that the header says, so that call needs none.
         narrowed, fallback = _readers_for_header(reader, header, len(sys.modules))
-        with suppress(*UNREADABLE):
-            return decode_event(payload, encoding, header="", reader=narrowed)
-        # A payload that does not fit those classes may still fit the subscriber's own type.
-        reader = fallback
+        try:
+            return decode_event(payload, encoding, "", narrowed)
+        except UNREADABLE:
+            # A payload that does not fit those classes may still fit the subscriber's own type.
+            reader = fallback
 
     if encoding == _PACKED and not reader.twins:
         try:

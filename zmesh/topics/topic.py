@@ -121,8 +121,8 @@ class Topic(Generic[T]):
         # The header lists the classes of the topic's type (``class_names.py``). It is computed at the first
         # publication, when the program has defined its classes.
         self._header: str | None = None
-        # Once the header is known to be empty, ``publish`` can use prebuilt options.
-        self._may_need_header = True
+        # The options of an event that is published without any. None means that they must be built for the event.
+        self._default_options: PublishOptions | None = None
         try:
             self._reader = reader_of(kind)
         except Mismatch as error:
@@ -164,10 +164,11 @@ class Topic(Generic[T]):
         # Only the default skips the check. Other false values, such as None, must be validated.
         if key != "":
             checked_key(key)
-        options = RETAIN if retain else PLAIN
-        has_other_options = durable or sealed or ttl_s is not None or not self._wait
-        if has_other_options or self._may_need_header:
+        options = self._default_options
+        if options is None or durable or sealed or ttl_s is not None or (retain and options is not PLAIN):
             options = self._options(value, retain, durable, sealed, ttl_s)
+        elif retain:
+            options = RETAIN
         # A publisher waits for slow subscribers. If the caller also reads this topic, it could wait for itself forever,
         # so tell the node which subscription is its own. A queue group's member can do so by way of any topic.
         reading = _READING.get()
@@ -202,7 +203,10 @@ class Topic(Generic[T]):
             header = self._header
         else:
             header = self._header = header_of(self._reader.type, len(sys.modules))
-            self._may_need_header = header != ""
+            if "," not in header:
+                self._default_options = publish_options(
+                    retain=False, ttl_s=None, durable=False, classes=header, wait=self._wait
+                )
 
         has_several_classes = "," in header
         if has_several_classes:
