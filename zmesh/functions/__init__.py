@@ -14,6 +14,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``subscribers``: the handler of the agent that calls a ``@zmesh.subscriber``.
 - ``middleware``: ``@zmesh.middleware``, and how it runs around calls, jobs and steps.
 - ``thread_pool``: the threads in which a plain ``def`` runs.
+- ``read_ahead``: passes the items of a sync generator from its thread to the event loop.
 - ``context``: the call or job behind a ``Context``: progress, cancellation, and the steps of a job.
 - ``steps``: the identity of a job's step, and the encoding of its result.
 - ``plain_values``: checksums of a step's arguments, without their timestamps and random ids.

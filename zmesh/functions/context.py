@@ -16,6 +16,7 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
+from zmesh.functions.read_ahead import ReadAhead
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
@@ -69,6 +70,8 @@ class Invocation:
     job_id: str | None = None
     actor: ActorCall | None = None
     attempt_number = 1
+    # While a sync generator runs ahead of its caller, progress reports must queue behind its items.
+    read_ahead: ReadAhead | None = None
     _middleware: MiddlewareChain | None = None
     _function_name = ""
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaita
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -80,12 +80,6 @@ def _check(generator: Any) -> None:
         raise UsageError(f"the middleware {name} must take one argument, a zmesh.CallInfo") from None
 
 
-class _AsyncSource(NamedTuple):
-    """What a sync function has returned in place of its items: an awaitable or an async iterable."""
-
-    value: Any
-
-
 class MiddlewareChain:
     """The middleware of one function, from the outermost to the innermost.
 
@@ -135,29 +129,27 @@ class MiddlewareChain:
         async with AsyncExitStack() as stack:
             await self._enter_async(stack, info)
             if is_sync:
-                source = None
-                async with aclosing(items_of(partial(self._stream_in_thread, info, call))) as items:
+                async_sources: list[object] = []
+                async with aclosing(items_of(partial(self._stream_in_thread, info, call, async_sources))) as items:
                     async for item in items:
-                        if type(item) is _AsyncSource:
-                            source = item
-                        else:
-                            yield item
-                if source is None:
+                        yield item
+                if not async_sources:
                     return
                 # The sync function has returned an async source of items, so continue on the event loop.
-                call = partial(getattr, source, "value")  # The new call only returns ``source.value``.
+                call = async_sources.pop
             with self._sync_entered(info):
                 async with aclosing(items_of(call)) as items:
                     async for item in items:
                         yield item
 
-    def _stream_in_thread(self, info: CallInfo, call: Call) -> Iterator[Any]:
+    def _stream_in_thread(self, info: CallInfo, call: Call, async_sources: list[object]) -> Iterator[Any]:
+        """Yield the function's items, or add its result to ``async_sources`` if that needs the event loop."""
         with self._sync_entered(info):
             items = call()
-            if not isinstance(items, Awaitable | AsyncIterable):
+            if isinstance(items, Awaitable | AsyncIterable):
+                async_sources.append(items)
+            else:
                 yield from items
-                return
-        yield _AsyncSource(items)
 
     async def _enter_async(self, stack: AsyncExitStack, info: CallInfo) -> None:
         for generator in self._async:

@@ -29,6 +29,7 @@ from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durabl
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
+from zmesh.functions.read_ahead import ReadAhead
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.mailboxes.handlers import (
@@ -52,7 +53,6 @@ logger = logging.getLogger("zmesh.handlers")
 # A plain ``def`` without a ``concurrency`` option runs in at most this many threads.
 DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
-_END: Final = object()
 
 
 class JobWorker(Protocol):
@@ -294,22 +294,21 @@ class FunctionServer:
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         """Run a streaming function, and yield its encoded items. In JSON, each item is one line."""
         call, invocation = self._bound(message, arguments)
-        write = self.signature.write_reply
-        as_json = is_json(message.payload)
+        encode = self._item_encoder(message.payload)
         # A stream that resumes on this worker skips the items that its caller already has.
         to_skip = message.offset
         began = self._clock()
         slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
         try:
-            async with aclosing(self._open_stream(message, call, slot)) as items:
+            async with aclosing(self._open_stream(message, call, invocation, slot)) as items:
                 try:
                     async for item in items:
                         if to_skip:
                             to_skip -= 1
-                        elif as_json:
-                            yield write(item, message.payload) + b"\n"
+                        elif self._yields_async:
+                            yield encode(item)
                         else:
-                            yield write(item, message.payload)
+                            yield item
                 except asyncio.CancelledError, GeneratorExit:
                     if invocation is not None:
                         invocation.stop()
@@ -323,18 +322,28 @@ class FunctionServer:
             if slot is not None:
                 slot.leave()
 
+    def _item_encoder(self, arguments: bytes) -> Callable[[Any], bytes]:
+        write = self.signature.write_reply
+        if is_json(arguments):
+            return lambda item: write(item, arguments) + b"\n"
+        return partial(write, call=arguments)
+
     def _open_stream(
-        self, message: ReceivedMessage, call: Callable[[], Any], slot: _CallSlot | None
+        self, message: ReceivedMessage, call: Callable[[], Any], invocation: PlainCall | None, slot: _CallSlot | None
     ) -> AsyncGenerator[Any]:
+        """Return the items of an async generator as they are, and those of any other function encoded."""
+
         def items_of(call: Callable[[], Any]) -> AsyncGenerator[Any]:
-            return call() if self._yields_async else self._iterate_items(call, slot)
+            return call() if self._yields_async else self._encoded_items(message, call, invocation, slot)
 
         if self._middleware is None:
             return items_of(call)
         return self._middleware.stream(self._describe(message), call, items_of, is_sync=self._is_sync)
 
-    async def _iterate_items(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
-        """Yield the items of a streaming function that is not an async generator.
+    async def _encoded_items(
+        self, message: ReceivedMessage, call: Callable[[], Any], invocation: PlainCall | None, slot: _CallSlot | None
+    ) -> AsyncGenerator[bytes]:
+        """Yield the encoded items of a streaming function that is not an async generator.
 
         The function gives an iterable or an async iterable, possibly through an awaitable. ``items`` is unwrapped step
         by step, so that the ``finally`` block closes whichever generator has been reached.
@@ -342,6 +351,7 @@ class FunctionServer:
         All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
         """
         thread = PinnedThread(self.threads, None if slot is None else slot.share_with_thread())
+        encode = self._item_encoder(message.payload)
         items: Any = None
         try:
             items = outcome_of(*await thread.run(call)) if self._is_sync else call()
@@ -349,16 +359,19 @@ class FunctionServer:
                 items = await items
             if isinstance(items, AsyncIterable):
                 async for item in items:
-                    yield item
+                    yield encode(item)
                 return
             items = outcome_of(*await thread.run(partial(iter, items)))
-            next_item = partial(next, items, _END)
-            while True:
-                item = outcome_of(*await thread.run(next_item))
-                if item is _END:
-                    break
-                yield item
+            credit = message.open_stream_state().source if message._is_stream else None
+            read_ahead = ReadAhead(self.threads, encode, credit, None if invocation is None else invocation.report)
+            if invocation is not None:
+                invocation.read_ahead = read_ahead
+            async with aclosing(read_ahead.items(thread, items)) as encoded:
+                async for data in encoded:
+                    yield data
         finally:
+            if invocation is not None:
+                invocation.read_ahead = None
             if inspect.isgenerator(items):
                 thread.run(partial(_close_generator, items, self.name))
             thread.close()

@@ -178,7 +178,12 @@ class Context(ContextParameter):
         from zmesh.messaging.protocol.frames import checked_progress
 
         checked_progress(fraction, text)
-        self._reports.append((None if fraction is None else float(fraction), text))
+        fraction = None if fraction is None else float(fraction)
+        read_ahead = self._call.read_ahead
+        if read_ahead is not None:
+            read_ahead.add_report(fraction, text)
+            return DONE
+        self._reports.append((fraction, text))
         if self._is_on_loop():
             self._report()
         elif not self._is_report_scheduled:

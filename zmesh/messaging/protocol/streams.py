@@ -93,6 +93,11 @@ class StreamSource:
         """Whether there is credit for another item. The last one may exceed the limit of bytes."""
         return self.sent_items < self._limit_items and self.sent_bytes < self._limit_bytes
 
+    @property
+    def left(self) -> StreamCredit:
+        """The part of the credit that is not used yet."""
+        return StreamCredit(self._limit_items - self.sent_items, self._limit_bytes - self.sent_bytes)
+
     def sent(self, size: int) -> None:
         """Count an item of ``size`` bytes that was sent. Requires ``may_send``."""
         check(self.may_send, "a stream item was sent without flow-control credit")
