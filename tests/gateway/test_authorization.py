@@ -210,12 +210,13 @@ def listed(table):
 
 @at_desk
 async def test_every_route_op_tool_and_command_has_its_row(desk):
-    *outside, _ = desk.application.routes
+    public, mount = desk.application.routes
+    (protected,) = mount.routes
     inside = {
         f"{method} {route.path}" for route in desk.application.state.routes for method in route.methods - {"HEAD"}
     }
-    assert len(desk.application.routes[-1].routes) == len(desk.application.state.routes), "only plain routes are listed"
-    assert (inside, {route.path for route in outside}) == (listed(HTTP), WITHOUT_TOKEN)
+    assert len(protected.routes) == len(desk.application.state.routes), "only plain routes are listed"
+    assert (inside, {route.path for route in public.routes}) == (listed(HTTP), WITHOUT_TOKEN)
     ops = {kind.__struct_config__.tag for kind in typing.get_args(protocol.FromClient.__value__)}
     assert ops == listed(WEBSOCKET) | WITHIN_SESSION
     assert {*TOOLS, *TASK_METHODS} == listed(MCP)

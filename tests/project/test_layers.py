@@ -75,7 +75,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "node/admin": frozenset({"*", "msgspec"}),
     "client": frozenset({"*", "msgspec"}),
     "frontend": frozenset({"*", "msgspec"}),
-    "gateway": frozenset({"*", "h11", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
+    "gateway": frozenset({"*", "httptools", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
     "patterns": frozenset({"*", "msgspec", "zmq"}),
     "tools": frozenset({"*", "msgpack", "msgspec", "watchfiles"}),
     "testing": frozenset({"*", "msgspec", "pytest"}),

@@ -18,7 +18,7 @@ TESTS_BY_DEPENDENCY = {
     "cronsim tzdata": "functions/jobs/test_cron.py",
     "cryptography": "transport/real/test_tls.py::test_requests_and_large_payloads_go_over_tls",
     "dnspython": "registry/discovery/test_dns.py",
-    "h11 starlette uvicorn": "gateway/test_tls.py::test_the_mesh_issues_a_certificate_that_browsers_can_trust",
+    "httptools starlette uvicorn": "gateway/test_tls.py::test_the_mesh_issues_a_certificate_that_browsers_can_trust",
     "msgpack pyzmq": "client/test_job_management.py::test_jobs_are_spawned_listed_and_changed_in_bulk",
     "msgspec": "serialization/test_encoding.py",
     "opentelemetry-api": "functions/jobs/test_trace.py",

@@ -10,7 +10,7 @@ EXTRAS: Final = {
     "documents": ("pycrdt>=0.14",),
     "encryption": ("sqlcipher3>=0.6.4",),
     "etcd": ("aiohttp>=3.14",),
-    "gateway": ("starlette>=1.11", "uvicorn>=0.59", "h11>=0.16", "websockets>=17.4"),
+    "gateway": ("starlette>=1.11", "uvicorn>=0.59", "httptools>=0.9", "websockets>=17.4"),
     "metrics": ("prometheus-client>=0.27",),
     "reload": ("watchfiles>=1.3",),
 }

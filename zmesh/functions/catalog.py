@@ -181,6 +181,11 @@ class Catalog:
         descriptions = [cache.most_common(by_name[function]) for function in sorted(by_name)]
         return [info for info in descriptions if info is not None]
 
+    def sole_description(self, name: str) -> FunctionInfo | None:
+        """Return a function's description, without its nodes, if all workers have the same one and it is fetched."""
+        description_hash = self._registry.sole_version(name)
+        return None if description_hash is None else self._descriptions.by_version.get((name, description_hash))
+
     def recent(self, name: str) -> FunctionInfo | None:
         """A function's description as it was up to ``RECENT_TTL_S`` ago; None until ``describe`` has fetched it."""
         now = self._runtime.clock()

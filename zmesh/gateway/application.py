@@ -27,7 +27,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import BaseRoute, Match, Mount, Route, Router
+from starlette.routing import Match, Mount, Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmesh import (
@@ -43,6 +43,7 @@ from zmesh.gateway.a2a import endpoint as a2a
 from zmesh.gateway.http import dashboard, jobs, rest
 from zmesh.gateway.http.context import authenticate, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
+from zmesh.gateway.http.route_table import RouteTable
 from zmesh.gateway.http.sse import TEMPORARY_STATUSES, is_event_source, reconnect_later
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.mcp import endpoint as mcp
@@ -70,14 +71,17 @@ def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | 
         origins: Other websites whose scripts may call, such as ``https://app.example.org``.
         limits: The limits on request rates, open requests and memory.
     """
-    protected: list[BaseRoute] = [operation.route() for operation in OPERATIONS]
+    protected = [operation.route() for operation in OPERATIONS]
     protected += [route for module in ROUTES for route in getattr(module, "routes", ())]
-    public: list[BaseRoute] = [route for module in ROUTES for route in getattr(module, "open_routes", ())]
+    public = [route for module in ROUTES for route in getattr(module, "open_routes", ())]
     # Browsers send origins in lower case, and without a trailing slash.
     origins = [origin.lower().removesuffix("/") for origin in origins]
     gateway = Gateway(network, limits or Limits())
     application = Starlette(
-        routes=[*public, Mount("", app=Router(protected, middleware=[Middleware(_Authenticator)]))],
+        routes=[
+            RouteTable(public),
+            Mount("", app=Router([RouteTable(protected)], middleware=[Middleware(_Authenticator)])),
+        ],
         middleware=[Middleware(_RequestFilter, gateway=gateway, origins=frozenset(origins)), *_cross_origin(origins)],
         exception_handlers={
             NetworkError: _handle_error,

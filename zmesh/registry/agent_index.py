@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from bisect import insort
+from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Final
 
 from zmesh.base.bounded import BoundedCache
-from zmesh.base.model import ECHO, STARTING_KEY, is_builtin_echo
+from zmesh.base.model import DESCRIPTION_HASH_KEY, ECHO, STARTING_KEY, is_builtin_echo
 from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
 from zmesh.errors import UnknownAgent
@@ -36,6 +37,9 @@ class AgentIndex:
         # For each agent id, the nodes that announce it, as (since_ms, node id). The first node owns the id.
         self._claims_by_id: dict[int, list[tuple[int, str]]] = {}
         self._by_capability: dict[str, list[Entry]] = {}
+        # For each function, how many agents serve each version. The hash of its description identifies a version.
+        self._worker_counts: dict[str, Counter[str]] = {}
+        self._builtin_echo_count = 0
 
         # The members of each queue, by (group or pattern, queue name).
         self._by_queue: dict[tuple[str, str], list[Entry]] = {}
@@ -82,6 +86,7 @@ class AgentIndex:
             self.starting[node_id] = None
         for capability in agent.capabilities:
             insort(self._by_capability.setdefault(capability, []), entry)
+        self._count_worker(node_id, agent, +1)
         for queue in agent.queues:
             insort(self._by_queue.setdefault(queue, []), entry)
             self._queues_by_group.clear()
@@ -94,9 +99,32 @@ class AgentIndex:
             self.starting.pop(node_id, None)
         for capability in agent.capabilities:
             _remove(self._by_capability, capability, entry)
+        self._count_worker(node_id, agent, -1)
         for queue in agent.queues:
             _remove(self._by_queue, queue, entry)
             self._queues_by_group.clear()
+
+    def _count_worker(self, node_id: str, agent: AgentRecord, change: int) -> None:
+        if ECHO in agent.capabilities and is_builtin_echo(agent.agent_id, node_id):
+            self._builtin_echo_count += change
+        elif agent.capabilities and DESCRIPTION_HASH_KEY in agent.metadata:
+            # A worker's first capability is the name of its function.
+            name = agent.capabilities[0]
+            counts = self._worker_counts.pop(name, Counter())
+            # Adding counters drops the versions that have no worker left.
+            counts += Counter({agent.metadata[DESCRIPTION_HASH_KEY]: change})
+            if counts:
+                self._worker_counts[name] = counts
+
+    def sole_version(self, capability: str) -> str | None:
+        """If all agents with a capability serve the same version of a function, return its description's hash."""
+        counts = self._worker_counts.get(capability)
+        if counts is None or len(counts) > 1:
+            return None
+        ((version, workers),) = counts.items()
+        # The built-in agents yield to a user's function of that name.
+        ignored = self._builtin_echo_count if capability == ECHO else 0
+        return version if workers + ignored == len(self._by_capability[capability]) else None
 
     def homes_of(self, agent_id: int) -> list[str]:
         """The nodes that announce an agent, beginning with the one that registered it first."""

@@ -180,5 +180,5 @@ def test_each_example_has_at_most_50_lines():
 
 
 def test_the_frontend_needs_none_of_the_http_libraries():
-    blocked = "import sys; sys.modules.update(dict.fromkeys(['starlette', 'uvicorn', 'websockets', 'h11']))"
+    blocked = "import sys; sys.modules.update(dict.fromkeys(['starlette', 'uvicorn', 'websockets', 'httptools']))"
     subprocess.run([sys.executable, "-c", f"{blocked}; import zmesh.gateway.zeromq.server"], check=True)

@@ -4,6 +4,8 @@ Each route of the API is an *operation*: a handler with the decorator ``@operati
 query parameters and response type. Both the Starlette route and the OpenAPI description are derived from that
 declaration, so they cannot disagree. Long-lived responses, such as watches and streams, are server-sent events.
 
+- ``parsing.py``: the limits of the HTTP parser.
+- ``route_table.py``: finds the route of a request.
 - ``context.py``: the gateway and the caller of a request.
 - ``operations.py``: the decorator, the parsing of query parameters, and the OpenAPI document.
 - ``rest.py``: the operations on nodes, messages, groups and shared state.

@@ -61,6 +61,7 @@ from zmesh.gateway.services.functions import (
     call_function,
     function_at,
     functions_for,
+    has_single_result,
     is_hidden,
     suggesting_names,
     visible_events,
@@ -281,12 +282,14 @@ async def request(request: Request, params: RequestParams) -> Response:
     # MessagePack from a client must not choose the classes that a function builds (``services/payloads.py``).
     payload = for_request(network, to, payload)
 
-    function = function_at(network, to)
-    is_function = function is not None
+    wants_events = EVENTS in request.headers.get("accept", "")
+    # Most calls need no search for the function and its description.
+    is_plain_call = not wants_events and has_single_result(network, to)
+    function = None if is_plain_call else function_at(network, to)
+    is_function = is_plain_call or function is not None
 
     # A call in JSON gets a streamed response if the client asks for events, or if the function returns a stream.
     if function is not None and is_json(payload):
-        wants_events = EVENTS in request.headers.get("accept", "")
         # The list has one description, or none if no worker has described the function in time.
         descriptions = await network.functions(function)
         for info in descriptions:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 import zmesh
+from zmesh.base.lazy import load_cached
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
 from zmesh.errors import (
     HandlerFailed,
@@ -125,8 +126,18 @@ def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
 def capability_destination(network: AgentNetwork, name: str, choice: Choice | None = None, key: str = "") -> Capability:
     """A capability as a destination. By default, a function's call goes to its least busy worker."""
     if choice is None:
-        choice = Choice.ROUND_ROBIN if function_at(network, Capability(name)) is None else Choice.LEAST_OUTSTANDING
+        is_function = network.registry.sole_version(name) or function_at(network, Capability(name))
+        choice = Choice.LEAST_OUTSTANDING if is_function else Choice.ROUND_ROBIN
     return Capability(name, choice, key)
+
+
+def has_single_result(network: AgentNetwork, to: int | Capability) -> bool:
+    """Whether a destination is known, without any search, to be a function that does not stream."""
+    if isinstance(to, int) or network.registry.sole_version(to.name) is None:
+        return False
+    # ``zmesh mcp`` starts before the node is imported.
+    info = load_cached("zmesh.node.network").functions_of(network).catalog.sole_description(to.name)
+    return info is not None and not info.stream
 
 
 async def functions_for(rights: ClientRights) -> list[FunctionInfo]:

@@ -161,8 +161,7 @@ class Gateway:
 
     def is_registered(self, agent: Agent) -> bool:
         """Whether an agent still exists: it was not closed, and its network was not left."""
-        found = self.network.registry.agent(agent.agent_id)
-        return found is not None and found.node_id == self.network.node_id
+        return self.network.registry.home_of(agent.agent_id) == self.network.node_id
 
     def caller(self, token: str, frontend: Frontend = Frontend.WEBSOCKET, address: str = "") -> Caller:
         """The owner of a token. ``address`` is where it came from, for the audit log. Raises ``Unauthenticated``."""
