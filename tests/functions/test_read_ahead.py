@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import sys
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -13,7 +14,7 @@ import zmesh
 from tests.support.calls import counting_calls
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.base.process.threads import check_cancelled
-from zmesh.functions.read_ahead import MAX_ROUND
+from zmesh.functions.read_ahead import MAX_ROUND, MAX_ROUND_S
 
 LOOPS = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 
@@ -128,13 +129,26 @@ async def test_all_items_arrive_before_an_error(tmp_path, count, is_unserializab
         finally:
             closed.append("closed")
 
-    received = []
     async with serving(tmp_path, failing) as node:
+        items = aiter(node.remote(failing)())
+        assert [await anext(items) for _ in range(count)] == list(range(count))
         with pytest.raises(zmesh.HandlerFailed, match="cannot be serialized" if is_unserializable else "broken"):
-            async for item in node.remote(failing)():
-                received.append(item)  # The list is needed after the error.
+            await anext(items)
         await until(lambda: closed, "the generator is closed")
-    assert (received, closed) == (list(range(count)), ["closed"])
+    assert closed == ["closed"]
+
+
+@in_loop
+async def test_a_slow_generator_waits_for_the_loop_after_each_item(tmp_path):
+    def slow() -> Iterator[int]:
+        for number in range(10):
+            time.sleep(2 * MAX_ROUND_S)
+            yield number
+
+    async with serving(tmp_path, slow) as node:
+        with counting_calls() as calls:
+            assert [item async for item in node.remote(slow)()] == list(range(10))
+    assert calls["PinnedThread.run"] > 10
 
 
 @contextlib.contextmanager

@@ -14,6 +14,9 @@ from zmesh.messaging.protocol.streams import StreamCredit, StreamSource
 
 # A round takes at most this much, whatever the caller's credit. That bounds what waits here for a congested link.
 MAX_ROUND: Final = StreamCredit(items=256, size=64 * 1024)
+# A round ends after this time, when switching threads costs little in comparison. The loop can then send a slow
+# generator's item even if the generator's next step holds the interpreter's lock throughout.
+MAX_ROUND_S: Final = 0.001
 # At most this many progress reports wait between two items. Beyond that, the oldest are dropped.
 MAX_REPORTS_PER_ITEM: Final = 64
 _END: Final = object()
@@ -39,12 +42,14 @@ class ReadAhead:
     def __init__(
         self,
         pool: ThreadPool,
+        clock: Callable[[], float],
         encode: Callable[[Any], bytes],
         credit: StreamSource | None,
         send_report: Callable[[float | None, str], None] | None,
     ) -> None:
         """``credit`` is None if the items are joined into one reply, and ``send_report`` without a ``Context``."""
         self._pool = pool
+        self._clock = clock
         self._encode = encode
         self._credit = credit
         self._send_report = send_report
@@ -60,8 +65,10 @@ class ReadAhead:
     async def items(self, thread: PinnedThread, iterator: Iterator[Any]) -> AsyncGenerator[bytes]:
         """Yield the encoded items, and then raise what the iterator has raised. Closing this ends the round."""
         has_more = True
+        # Nothing is known of the generator's speed yet.
+        room = StreamCredit(items=1, size=1)
         while has_more:
-            running = thread.run(partial(self._run_round, iterator, self._room()))
+            running = thread.run(partial(self._run_round, iterator, room))
             running.add_done_callback(lambda _: self._wakeup.set())
             try:
                 while (entries := await self._take(running)) is not None:
@@ -76,6 +83,7 @@ class ReadAhead:
                 running.cancel()
                 raise
             has_more = outcome_of(*running.result())
+            room = self._room()
 
     def _room(self) -> StreamCredit:
         if self._credit is None:
@@ -103,6 +111,7 @@ class ReadAhead:
     def _run_round(self, iterator: Iterator[Any], room: StreamCredit) -> bool:
         """Take at least one item, and more while there is room. Returns whether the iterator may have more."""
         size = 0
+        ends_at = self._clock() + MAX_ROUND_S
         for _ in range(max(1, room.items)):
             item = next(iterator, _END)
             if item is _END or self._is_stopped:
@@ -116,7 +125,7 @@ class ReadAhead:
                 if self._is_loop_waiting:
                     self._wake_loop()
             size += len(data)
-            if size >= room.size or self._is_stopped:
+            if size >= room.size or self._is_stopped or self._clock() >= ends_at:
                 break
         return True
 

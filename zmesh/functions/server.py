@@ -363,7 +363,8 @@ class FunctionServer:
                 return
             items = outcome_of(*await thread.run(partial(iter, items)))
             credit = message.open_stream_state().source if message._is_stream else None
-            read_ahead = ReadAhead(self.threads, encode, credit, None if invocation is None else invocation.report)
+            send_report = None if invocation is None else invocation.report
+            read_ahead = ReadAhead(self.threads, self._clock, encode, credit, send_report)
             if invocation is not None:
                 invocation.read_ahead = read_ahead
             async with aclosing(read_ahead.items(thread, items)) as encoded:

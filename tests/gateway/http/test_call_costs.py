@@ -31,9 +31,11 @@ async def test_the_next_call_sees_that_its_destination_has_changed(desk):
 
     async def media_type():
         exchange = desk.begin(*call)
-        assert await exchange.status() == 200
+        start = await exchange.heard.get()
+        while (await exchange.heard.get()).get("more_body"):
+            pass
         await exchange.task
-        return exchange.headers["content-type"]
+        return dict(start["headers"])[b"content-type"].decode()
 
     for function, expected in [(echo, "application/json"), (streaming, "application/jsonl")] * 2:
         served = await desk.network.serve(function)
