@@ -114,7 +114,7 @@ class ReadAhead:
         ends_at = self._clock() + MAX_ROUND_S
         for _ in range(max(1, room.items)):
             item = next(iterator, _END)
-            if item is _END or self._is_stopped:
+            if item is _END:
                 return False
             data = self._encode(item)
             with self._lock:

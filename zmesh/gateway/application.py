@@ -27,7 +27,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Match, Mount, Route, Router
+from starlette.routing import Match, Mount, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmesh import (
@@ -90,7 +90,7 @@ def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | 
         },
     )
     application.state.gateway = gateway
-    application.state.routes = [route for route in protected if isinstance(route, Route)]
+    application.state.routes = protected
     application.state.sessions = websocket.SessionTable(gateway)
     return application
 

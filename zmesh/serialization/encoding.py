@@ -280,12 +280,13 @@ class Writer:
 
     def _write_with_class_names(self, value: object) -> bytes:
         """Encode a value as MessagePack, with class names only where the receiver needs them."""
+        cls: Any = type(value)
         if not (self._has_ambiguous_union or self._has_subclasses()):
             data = self._write_without_names(value)
             # No class needs a name. But the extra keys of a ``TypedDict`` arrive only if the payload lists them.
             if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
                 return data
-        elif entry := sending.subclass_entry(self._type, type(value)):
+        elif entry := sending.subclass_entry(self._type, cls):
             # The general path below drops an undeclared field that cannot be serialized.
             with suppress(Mismatch, *UNWRITABLE):
                 if named_map := entry.appended_to(wire.write_msgpack(value)):

@@ -76,7 +76,7 @@ class BoundedHttp(HttpToolsProtocol):
             self._unparsed[:0] = b"\r\n".join(lines) + b"\r\n\r\n"
             self.parser = httptools.HttpRequestParser(self)
             self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
-        elif self.cycle is not None and not self.cycle.response_complete:
+        elif self.answering is not None and not self.answering.response_complete:
             self._refuse("A WebSocket cannot be opened while a request is unanswered.")
         else:
             self._unparsed.clear()

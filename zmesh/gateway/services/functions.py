@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 import zmesh
-from zmesh.base.lazy import load_cached
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
 from zmesh.errors import (
     HandlerFailed,
@@ -135,8 +134,9 @@ def has_single_result(network: AgentNetwork, to: int | Capability) -> bool:
     """Whether a destination is known, without any search, to be a function that does not stream."""
     if isinstance(to, int) or network.registry.sole_version(to.name) is None:
         return False
-    # ``zmesh mcp`` starts before the node is imported.
-    info = load_cached("zmesh.node.network").functions_of(network).catalog.sole_description(to.name)
+    from zmesh.node.network import functions_of  # ``zmesh mcp`` starts before the node is imported.
+
+    info = functions_of(network).catalog.sole_description(to.name)
     return info is not None and not info.stream
 
 
