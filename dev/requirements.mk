@@ -52,8 +52,9 @@ $(VENV)/.installed-model: $(VENV)/.installed-dev examples/retrieval/requirements
 	@$(call install,-r examples/retrieval/requirements.txt -r examples/retrieval/requirements-model.txt)
 	@touch $@
 
-# The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
-# complete commands in zsh and fish. The other languages need ZeroMQ's headers, Debian's Rust with its crates, and npm.
+# The tests make network namespaces with `ip`, open pages in Chromium and through nginx, ask dnsmasq for names and curl
+# for answers, and complete commands in zsh and fish. The other languages need ZeroMQ's headers, Debian's Rust with its
+# crates, and npm.
 .PHONY: system-packages
 system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
@@ -62,6 +63,7 @@ system-packages:
 	command -v nft >/dev/null || missing+=(nftables); \
 	command -v curl >/dev/null || missing+=(curl); \
 	command -v chromium >/dev/null || missing+=(chromium); \
+	command -v nginx >/dev/null || missing+=(nginx-light); \
 	command -v dnsmasq >/dev/null || missing+=(dnsmasq-base); \
 	command -v zsh >/dev/null || missing+=(zsh); \
 	command -v fish >/dev/null || missing+=(fish); \

@@ -83,6 +83,11 @@ HTTP = {
     "POST /v1/jobs/{function}/{id}/cancel": ("ask report", "report/one/cancel"),
     "POST /v1/jobs/{function}/{id}/retry": ("ask report", "report/one/retry"),
     "POST /v1/jobs/{function}/{id}/unblock": ("administer",),  # and the right to ask: see test_jobs.py
+    "GET /v1/dead-letters": ("administer", ""),
+    "GET /v1/dead-letters/show/{letter}/{node:path}": ("administer",),  # see test_dead_letter_page.py
+    "GET /v1/dead-letters/payload/{letter}/{node:path}": ("administer",),
+    "POST /v1/dead-letters/replay": ("administer",),
+    "POST /v1/dead-letters/purge": ("administer",),
     "GET /v1/losses": ("administer", ""),
     "GET /v1/incidents": ("administer", ""),
     "GET /v1/audit": ("administer", ""),
@@ -97,6 +102,7 @@ WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alert
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 WITHOUT_TOKEN |= {"/job.js", "/job-output.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js", "/topics.js"}
 WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js", "/session.js", "/actions.js"}
+WITHOUT_TOKEN |= {"/dead-letters.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),

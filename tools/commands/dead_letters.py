@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import zmesh
 from zmesh.base.model import Capability, is_store_node, show_count
@@ -58,6 +58,8 @@ USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
 EVERYWHERE_ADVICE: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
 EVERYWHERE_HINT: Final = Report("", [EVERYWHERE_ADVICE], is_for_logs=True)
 NO_LETTERS: Final = [Report("", ["no dead letters"]), EVERYWHERE_HINT]
+
+Action = Literal["list", "replay", "purge"]
 
 
 # -- in the node that executes the command -----------------------------------------------------------------------------
@@ -106,15 +108,16 @@ async def purge_in_node(
 
 async def _act_everywhere(
     context: CommandContext,
-    action: str,
+    action: Action,
     node: str | None,
     letters: Sequence[int] = (),
     every: bool = False,
     **local_options: Any,
 ) -> Reports:
     """List, replay or purge over the mesh. ``local_options`` are those that work only on a node's machine."""
-    # The import is deferred, because it is slow.
-    from zmesh.node.network import node_of
+    # The imports are deferred, because they are slow.
+    from zmesh.frontend.authorization import ClientRights, Frontend
+    from zmesh.frontend.dead_letters import change_letters, find_letters
 
     if local_options.get("waiting") or local_options.get("to") is not None:
         raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
@@ -122,30 +125,33 @@ async def _act_everywhere(
     if selection and not node:
         raise UsageError("each node numbers its own dead letters: add --node NAME, or use --all")
     await context.wait_for_sync()
-    results, unreached = await node_of(context.network).letters.ask(
-        action, node or "", selection or [], context.timeout_s
-    )
-    if not results and not unreached:
-        raise UsageError(f"the mesh has no node {node!r} with stored messages ('zmesh members' lists the running ones)")
-
-    found = sorted((result for result in results if result.count), key=lambda result: result.node_id)
-    for result in found:
-        yield _node_heading(action, result.node_id, result.count, selection)
-        for report in table_reports("dead_letter", result.letters, _letter_row, _letter_fields):
-            yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": result.node_id, **report.fields})
-    if not found and not unreached:
+    rights = ClientRights(context.network, Frontend.COMMAND)
+    if action == "list":
+        found, unreached = await find_letters(rights, node or "", context.timeout_s)
+        reports = [report for counted, listed in found for report in _node_reports(counted.node_id, listed)]
+    else:
+        changes = await change_letters(rights, action, node or "", selection or [], context.timeout_s)
+        unreached = changes.unreached
+        reports = [_change_report(action, name, count, selection) for name, count in changes.counts.items()]
+    for report in reports:
+        yield report
+    if not reports and not unreached:
         yield Report("", ["no dead letters"])
     for report in unreached_reports(zmesh.security.Reach(unreached=tuple(unreached)), "the result is incomplete"):
         yield report
 
 
-def _node_heading(action: str, node_id: str, count: int, selection: list[int] | None) -> Report:
-    """Report how many dead letters one node has listed, replayed or purged."""
-    # In JSON, the event and its count have the same name. A list has no such event, only the letters themselves.
-    event = {"replay": "replayed", "purge": "purged"}.get(action, "")
-    line = f"{node_id}: {show_count(count, 'dead letter')}"
-    if event:
-        line += f" {event}"
+def _node_reports(node_id: str, letters: Sequence[DeadLetter]) -> Iterator[Report]:
+    """List the dead letters of one node, below a heading."""
+    yield Report("", [f"{node_id}: {show_count(len(letters), 'dead letter')}"])
+    for report in table_reports("dead_letter", letters, _letter_row, _letter_fields):
+        yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": node_id, **report.fields})
+
+
+def _change_report(action: str, node_id: str, count: int, selection: list[int] | None) -> Report:
+    """Report how many dead letters one node has replayed or purged. The event and its count have the same name."""
+    event = {"replay": "replayed", "purge": "purged"}[action]
+    line = f"{node_id}: {show_count(count, 'dead letter')} {event}"
     return Report(event, [line], {"node_id": node_id, "letters": selection, event: count})
 
 
@@ -161,7 +167,7 @@ LETTERS = Argument(
 
 
 def _subcommand(
-    action: str, text: str, *extra_arguments: Argument, in_node: Callable[..., Reports]
+    action: Action, text: str, *extra_arguments: Argument, in_node: Callable[..., Reports]
 ) -> Callable[[OnDiskT], OnDiskT]:
     """Register ``dead-letters ACTION``, with the options ``--node`` and ``--everywhere`` before ``extra_arguments``.
 
@@ -193,9 +199,7 @@ def _subcommand(
 )
 def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
-        return _with_undelivered_messages(
-            settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {})
-        )
+        return _with_undelivered_messages(settings, node, _waiting_reports)
     return _with_journal_or_client(
         settings,
         node,
@@ -307,7 +311,9 @@ def replay_on_disk(
     LETTERS,
     Argument("--all", "all dead letters", options=SWITCH | {"dest": "every"}),
     Argument("--waiting", "delete the undelivered messages of a stopped node instead", options=SWITCH),
-    Argument("--to", "with --waiting: delete only the messages for the agent with this id", "AGENT", parse_agent_id),
+    Argument(
+        "--to", "with --waiting: delete only the messages for this id, from 'list --waiting'", "AGENT", parse_agent_id
+    ),
     in_node=purge_in_node,
 )
 def purge_on_disk(
@@ -650,10 +656,16 @@ def _purge_reports(selection: list[int] | None, purged: int) -> list[Report]:
     return [report, EVERYWHERE_HINT] if selection is None and not purged else [report]
 
 
-def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
-    if not counts:
+def _waiting_reports(stored: StoredDeadLetters | None) -> list[Report]:
+    counts = stored.waiting() if stored else {}
+    if stored is None or not counts:
         return [Report("", ["no undelivered messages"])]
-    return [
-        Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
-        for to, count in counts.items()
-    ]
+    backlogs = stored.backlog_names()
+    reports = []
+    for to, count in counts.items():
+        receiver = backlogs.get(to, f"agent {to}")
+        line = f"{count:,} for {payload_text(receiver.encode())}"
+        if to in backlogs:
+            line += f" (purge with --to {to})"
+        reports.append(Report("waiting", [line], {"to_agent": to, "receiver": receiver, "messages": count}))
+    return reports

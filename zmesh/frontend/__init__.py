@@ -9,6 +9,7 @@
 - ``state.py``: reading, writing and watching shared state.
 - ``topics.py``: listing topics, observing them, and subscribing to them for a client.
 - ``durable_groups.py``: listing and deleting durable queue groups.
+- ``dead_letters.py``: listing, reading, replaying and purging the dead letters of the mesh.
 - ``events.py``: the messages that wait for a client until it has handled them.
 - ``summaries.py``: summarizes a payload in one readable line.
 """

@@ -4,16 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 from zmesh.errors import NetworkError, Refused, mask_secrets
 from zmesh.frontend.authorization import ClientRights
 
 
+@dataclass
+class PendingEntry:
+    """The outcome that is recorded unless the action raises an error."""
+
+    outcome: str = "done"
+
+
 @contextmanager
-def audited(rights: ClientRights, *words: str) -> Iterator[None]:
+def audited(rights: ClientRights, *words: str) -> Iterator[PendingEntry]:
     """Record the command with these words, and the outcome of the ``with`` block. Pass no payloads."""
+    entry = PendingEntry()
     try:
-        yield
+        yield entry
     except Refused:
         # A refusal has an entry of its own.
         raise
@@ -24,7 +33,7 @@ def audited(rights: ClientRights, *words: str) -> Iterator[None]:
     except BaseException:
         _record(rights, words, "failed", "interrupted, but it may have taken effect")
         raise
-    _record(rights, words, "done")
+    _record(rights, words, entry.outcome)
 
 
 def _record(rights: ClientRights, words: tuple[str, ...], outcome: str, reason: str = "") -> None:

@@ -26,8 +26,7 @@ async def fragile(name: str) -> None:
 
 
 @zmesh.function(durable=True)
-async def order(context: zmesh.Context, item: str = "tea") -> bool:
-    runs[item] += 1
+async def order(context: zmesh.Context) -> bool:
     return await context.input("Sure?", bool) and await context.input("Really?", bool)
 
 
@@ -49,10 +48,6 @@ async def running_desk(home):
         for function in (fragile, order, ring):
             await network.serve(function)
         await network.register_agent(capabilities=["count"], handler=count)
-        # The store opens its files on first use, which would look like a leak of the first test.
-        await network.state.put("door", b"open")
-        jobs = [await network.remote(fragile).spawn_as(name, name) for name in "abc"]
-        await asyncio.gather(*(job.result() for job in jobs), return_exceptions=True)
         yield Desk(network, str(health.url.with_path("/")), new_token(network, "anna"))
 
 
@@ -61,10 +56,20 @@ async def count(message):
     return b"%d" % runs[message.payload]
 
 
-@pytest.fixture(scope="module")
-def desk(tmp_path_factory):
-    with in_background(running_desk(tmp_path_factory.mktemp("desk"))) as background:
-        yield background.value
+async def fail_three_jobs(network):
+    jobs = [await network.remote(fragile).spawn(name) for name in "abc"]
+    await asyncio.gather(*(job.result() for job in jobs), return_exceptions=True)
+
+
+@pytest.fixture
+def background(tmp_path):
+    with in_background(running_desk(tmp_path)) as running:
+        yield running
+
+
+@pytest.fixture
+def desk(background):
+    return background.value
 
 
 @pytest.fixture(scope="module")
@@ -168,7 +173,8 @@ def expect_audited(page, command, times=1):
     assert outcomes == ["done"] * times
 
 
-def test_double_click_on_retry_all_retries_once_with_one_audit_entry(page):
+def test_double_click_on_retry_all_retries_once_with_one_audit_entry(background, desk, page):
+    background.run(fail_three_jobs(desk.network))
     open_view(page, "Jobs", "List the 3 failed jobs of fragile")
     page.get_by_role("button", name="Retry all").dblclick()
     expect(page.get_by_role("dialog")).to_contain_text("Retry 3 failed jobs of fragile?")

@@ -128,6 +128,11 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
             ("state", "GET", "/v1/state?strong=true&prefix=d", None),
             ("leaders", "GET", "/v1/leaders", None),
             ("function_history", "GET", "/v1/function-history", None),
+            ("dead_letters", "GET", "/v1/dead-letters", None),
+            ("dead_letter", "GET", "/v1/dead-letters/show/1/desk", None),  # 400, since there is none
+            ("dead_letter_payload", "GET", "/v1/dead-letters/payload/1/desk", None),
+            ("replay_dead_letters", "POST", "/v1/dead-letters/replay", b'[{"node_id": "desk", "until_ms": 1}]'),
+            ("purge_dead_letters", "POST", "/v1/dead-letters/purge", b'[{"node_id": "desk", "until_ms": 1}]'),
             ("losses", "GET", "/v1/losses?count=5", None),
             ("incidents", "GET", "/v1/incidents", None),
             ("audit", "GET", "/v1/audit", None),

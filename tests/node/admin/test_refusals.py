@@ -4,6 +4,7 @@ import aiohttp
 
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.support.real_meshes import in_loop
+from zmesh.node.admin.client_commands import BURST_COMMANDS, ClientCommand, CommandLimiter
 from zmesh.node.admin.refusals import BURST_ENTRIES, ENTRY_INTERVAL_S, FrontendRefusal, RefusalCounter
 from zmesh.security import AuditQuery
 from zmesh.security.keystore import Keystore
@@ -55,3 +56,14 @@ def test_strangers_share_one_rate_limit_and_hide_no_token():
     counter.add(anna, "limits", 3600)
     assert (anna, 1) in (now := counter.take(3600))
     assert sum(count for _, count in written + now + counter.take(3600, is_last=True)) == counter.counts.total()
+
+
+def test_commands_of_a_token_are_written_at_once_until_they_could_flush_the_log():
+    limiter = CommandLimiter()
+    commands = [ClientCommand("token robot", f"jobs cancel {number}") for number in range(3 * BURST_COMMANDS)]
+    written = [entry for command in commands for entry in limiter.add(command, 0)]
+    assert written == [(command, 1) for command in commands[:BURST_COMMANDS]]
+    anna = ClientCommand("token anna", "jobs retry --all")
+    assert limiter.add(anna, 0) == [(anna, 1)]
+    assert limiter.take(ENTRY_INTERVAL_S) == [(commands[BURST_COMMANDS], 1)]
+    assert sum(count for _, count in limiter.take(ENTRY_INTERVAL_S, is_last=True)) == 2 * BURST_COMMANDS - 1

@@ -201,3 +201,20 @@ async def test_the_guide_s_number_of_attempts_outlasts_an_outage_of_an_hour(mesh
     await asyncio.sleep(65)
     assert sorted(handled) == list(range(events))
     assert await ask(a, "list") == ({}, {})
+
+
+@directed
+async def test_change_skips_a_letter_that_failed_after_it_was_listed(mesh):
+    a, _ = await with_letters(mesh, [1])
+    letters = node_of(a.network).letters
+    listed, _ = await ask(a, "list")
+    until_ms = listed["b"].latest_ms
+    # The message fails again, under another number.
+    for expected in (1, 0):
+        results, _ = await a.call(partial(letters.ask, until_ms=until_ms), "replay", "b", [], 1.0)
+        assert [result.count for result in results] == [expected]
+        await asyncio.sleep(5)
+    listed, _ = await ask(a, "list")
+    number = listed["b"].letters[0].letter
+    results, unreached = await a.call(partial(letters.ask, until_ms=until_ms), "purge", "b", [number], 1.0)
+    assert (results[0].count, [each.node_id for each in unreached]) == (0, ["b"])

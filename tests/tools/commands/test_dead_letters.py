@@ -190,7 +190,7 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_pa
         assert node.type("dead-letters")["letters"] == []
 
 
-def leave_waiting(home: Path, *receivers: int) -> None:
+def leave_waiting(home: Path, *receivers: int | zmesh.Capability) -> None:
     """Have the stopped node ``desk`` hold a message for each of these agents."""
 
     async def leave() -> None:
@@ -200,6 +200,15 @@ def leave_waiting(home: Path, *receivers: int) -> None:
             await asyncio.gather(*(agent.send(to, b"old", durable=True) for to in receivers))
 
     asyncio.run(leave())
+
+
+def test_backlog_of_a_capability_is_listed_by_its_name(filled: Path) -> None:
+    leave_waiting(filled, zmesh.Capability("resize"), zmesh.Capability("resize"), 12)
+    waiting = {each["receiver"]: each for each in letters(filled, "list", "--waiting")}
+    assert {name: each["messages"] for name, each in waiting.items()} == {"agent 12": 1, "capability resize": 2}
+    assert (
+        letters(filled, "purge", "--waiting", "--to", str(waiting["capability resize"]["to_agent"]))[0]["purged"] == 2
+    )
 
 
 def test_messages_that_wait_for_nobody_are_counted_and_purged(filled: Path) -> None:

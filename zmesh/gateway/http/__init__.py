@@ -10,6 +10,7 @@ declaration, so they cannot disagree. Long-lived responses, such as watches and 
 - ``operations.py``: the decorator, the parsing of query parameters, and the OpenAPI document.
 - ``rest.py``: the operations on nodes, messages, groups and shared state.
 - ``jobs.py``: the operations on jobs.
+- ``dead_letters.py``: the operations on dead letters.
 - ``dashboard.py``: the dashboard, the operations that feed it, and ``/metrics``.
 - ``openapi.py``: adds each function of the mesh to the OpenAPI document.
 - ``sse.py``: streamed responses, and cancellation when the client disconnects.

@@ -45,7 +45,7 @@ def caller_of(connection: HTTPConnection) -> Caller:
     return caller
 
 
-def audited_call(connection: HTTPConnection, function: str, *options: str) -> AbstractContextManager[None]:
+def audited_call(connection: HTTPConnection, function: str, *options: str) -> AbstractContextManager[object]:
     """Record a call in the audit log if its request asks for that.
 
     The dashboard does, because a person's ``zmesh call`` is recorded too. The calls of programs would flood the log.

@@ -65,6 +65,7 @@ PAGE_FILES: Final = (
     "gateway.js",
     "session.js",
     "actions.js",
+    "dead-letters.js",
     "page.css",
     "icon.svg",
 )

@@ -435,7 +435,7 @@ class ClientJob:
         with self._audited("unblock"):
             await job.unblock()
 
-    def _audited(self, action: str, *options: str) -> contextlib.AbstractContextManager[None]:
+    def _audited(self, action: str, *options: str) -> contextlib.AbstractContextManager[object]:
         return audited(self._jobs.rights, "jobs", action, self.id, "--function", self.function, *options)
 
     def _require_full_access(self) -> Job[object]:

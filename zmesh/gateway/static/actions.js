@@ -15,6 +15,9 @@ export async function runOnce(buttons, work) {
   }
 }
 
+/** Load the current view again, without waiting for its next poll. */
+export const refreshView = () => window.dispatchEvent(new Event("refreshview"));
+
 function ignore(event) {
   event.preventDefault();
   event.stopPropagation();

@@ -3,6 +3,7 @@
 // Names, messages and values may come from anybody in the mesh. They reach the document only as text, through
 // `textContent` and attributes, and the Content-Security-Policy allows no other scripts than the gateway's.
 
+import { deadLetterList } from "./dead-letters.js";
 import { $, set, write, writeOrHide } from "./elements.js";
 import { functionList, functionPage } from "./functions.js";
 import { abortReads, currentToken, events, isRefusal, setClock, useToken } from "./gateway.js";
@@ -49,6 +50,7 @@ const VIEWS = {
   state: stateList,
   leaders: leaderList,
   incidents: incidentList,
+  "dead-letters": deadLetterList,
   audit: auditLog,
 };
 const FORMER_NAMES = new Map([
@@ -166,6 +168,7 @@ $("main").addEventListener("input", ({ target }) => {
 });
 $("skip").addEventListener("click", () => $(viewId()).querySelector("h1").focus());
 window.addEventListener("hashchange", navigate);
+window.addEventListener("refreshview", () => restartPolling());
 window.addEventListener("resize", updateView);
 
 // -- following the mesh ---------------------------------------------------------------------------------------------

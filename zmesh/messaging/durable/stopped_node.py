@@ -21,6 +21,7 @@ from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, UsageError
 from zmesh.messaging.durable.given_ids import stored_durable_ids
+from zmesh.messaging.durable.locator import HELD, describe_address, waiting_id
 from zmesh.messaging.durable.outbox.sender import new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
 from zmesh.messaging.durable.storage.message_table import MessageJournal
@@ -122,6 +123,14 @@ class StoredDeadLetters:
         for span in OutboxTable(self._journal).load_now():
             counts[span.to_agent] += len(span.senders)
         return dict(sorted(counts.items()))
+
+    def backlog_names(self) -> dict[int, str]:
+        """Describe the keys of ``waiting`` that are no agents, but stand for a capability or a queue group."""
+        names = {HELD: "queue groups that this node does not know yet"}
+        for span in OutboxTable(self._journal).load_now():
+            if span.address and span.to_agent == waiting_id(span.address):
+                names[span.to_agent] = describe_address(span.to_agent, span.address)
+        return names
 
     def purge_waiting(self, to: int | None = None) -> int:
         """Delete the messages that wait for the agent ``to``, or for any agent. Returns how many there were.

@@ -233,6 +233,8 @@ class InboxEntry(NamedTuple):
     attempts: int
     encoding: Encoding = Encoding.BYTES
     given_id: str = ""  # The sender has chosen this id.
+    group: str = ""  # This and ``target`` are as in ``StoredSpan``.
+    target: str = ""
 
     @property
     def is_sealed(self) -> bool:
@@ -608,6 +610,8 @@ class InboxTable(SpanTable):
             attempts,
             span.encoding,
             span.given_id(span.first),
+            span.group,
+            span.target,
         )
 
 

@@ -649,6 +649,10 @@ class AskDeadLetters(NodeQuery, frozen=True, tag=40):
     action: Literal["count", "list", "show", "replay", "purge"]
     node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
     letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
+    # "list" returns the newest ``limit`` letters whose numbers are below ``before``. 0 sets no bound.
+    limit: WireNumber = 0
+    before: WireNumber = 0
+    until_ms: WireNumber = 0  # Unless this is 0, "replay" and "purge" skip the letters that failed later.
 
 
 class SequenceDeclined(ControlMessage, frozen=True, tag=53):

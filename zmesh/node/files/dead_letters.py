@@ -70,6 +70,7 @@ class JournalResult(Struct, array_like=True, frozen=True):
     cause: Cause = "refused"
     detail: str = ""  # If the result is incomplete, this explains the cause.
     payload: bytes | None = None
+    latest_ms: int = 0  # For "list": when the last of all the journal's dead letters failed.
 
 
 class MeshDeadLetters:
@@ -103,17 +104,17 @@ class MeshDeadLetters:
     # -- the asking node -----------------------------------------------------------------------------------------------
 
     async def ask(
-        self, action: str, node_id: str, letters: list[int], timeout_s: float
+        self, action: str, node_id: str, letters: list[int], timeout_s: float, **bounds: int
     ) -> tuple[list[JournalResult], list[Unreached]]:
         """Ask the mesh to "count", "list", "show", "replay" or "purge" dead letters.
 
         ``node_id`` selects one node's journal, and ``letters`` selects dead letters by number. Empty values select all.
-        Returns the results, and the nodes whose results are missing or incomplete. A node is given up
-        when it has been silent for ``timeout_s``.
+        ``bounds`` are the other fields of ``AskDeadLetters``. Returns the results, and the nodes whose results are
+        missing or incomplete. A node is given up when it has been silent for ``timeout_s``.
         """
         own = self._runtime.node_id
         records = self._nodes_to_ask(node_id)
-        request = _checked_request(action, node_id, letters)
+        request = _checked_request(action, node_id, letters, **bounds)
 
         answers = await query_each(
             partial(self._ask_node, request, timeout_s),
@@ -253,7 +254,7 @@ class MeshDeadLetters:
             return _listing_result(own, letters, request)
         numbers = _selected_numbers(letters, request)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)
-        return _change_result(own, await act(numbers), selected_count=len(numbers))
+        return _change_result(own, await act(numbers), selected_count=len(request.letters or numbers))
 
 
 async def _send_keepalives(reply_to: Outbox, request_id: int) -> None:
@@ -263,7 +264,9 @@ async def _send_keepalives(reply_to: Outbox, request_id: int) -> None:
             reply_to.append_control(DeadLettersPart(request_id, [], is_last=False))
 
 
-def _checked_request(action: str, node_id: str, letters: list[int]) -> AskDeadLetters:
+def _checked_request(
+    action: str, node_id: str, letters: list[int], limit: int = 0, before: int = 0, until_ms: int = 0
+) -> AskDeadLetters:
     """Build the request, and raise ``UsageError`` if other nodes would refuse to decode it.
 
     msgspec checks the limits of fields only when it converts data. So the request is built from its wire form: a list
@@ -272,14 +275,18 @@ def _checked_request(action: str, node_id: str, letters: list[int]) -> AskDeadLe
     tag = AskDeadLetters.__struct_config__.tag
     request_id = 0  # The id is set when the request is sent.
     try:
-        return convert([tag, request_id, action, node_id, letters], AskDeadLetters)
+        return convert([tag, request_id, action, node_id, letters, limit, before, until_ms], AskDeadLetters)
     except MsgspecError as error:
         raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
 
 
 def _selected_numbers(letters: list[DeadLetter], request: AskDeadLetters) -> list[int]:
     """The numbers of the dead letters that a request selects. An empty selection means all."""
-    return request.letters or [dead_letter.letter for dead_letter in letters]
+    numbers = request.letters or [dead_letter.letter for dead_letter in letters]
+    if not request.until_ms:
+        return numbers
+    old_enough = {dead_letter.letter for dead_letter in letters if dead_letter.failed_ms <= request.until_ms}
+    return [number for number in numbers if number in old_enough]
 
 
 def _result_without_letters(node_id: str, request: AskDeadLetters) -> JournalResult:
@@ -291,8 +298,12 @@ def _listing_result(node_id: str, letters: list[DeadLetter], request: AskDeadLet
     """Build the result of "count" or "list"."""
     if request.action == "count":
         return JournalResult(node_id, len(letters))
-    listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in letters]
-    return JournalResult(node_id, len(letters), listed)
+    selected = [letter for letter in letters if not request.before or letter.letter < request.before]
+    if request.limit:
+        selected = selected[-request.limit :]
+    listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in selected]
+    latest_ms = max((letter.failed_ms for letter in letters), default=0)
+    return JournalResult(node_id, len(letters), listed, latest_ms=latest_ms)
 
 
 def _payload_result(node_id: str, found: tuple[DeadLetter, bytes] | None) -> JournalResult:
@@ -327,4 +338,4 @@ def _act_on_stopped_journal(node_id: str, path: Path, request: AskDeadLetters) -
             return _listing_result(node_id, letters, request)
         numbers = _selected_numbers(letters, request)
         act = stored.purge if request.action == "purge" else stored.replay
-        return _change_result(node_id, act(numbers), selected_count=len(numbers))
+        return _change_result(node_id, act(numbers), selected_count=len(request.letters or numbers))
