@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 import zmesh
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.model import AgentMessage, MeshStatus, is_builtin, is_store_node, show_count
 from zmesh.base.records import PROCESS_EXITED
 from zmesh.tools.framework.console import Report
@@ -35,8 +36,9 @@ class MessagePrinter:
     message, because 'zmesh bench' sends thousands.
     """
 
-    def __init__(self, log: NodeLog) -> None:
+    def __init__(self, log: NodeLog, agent_names: AgentNames) -> None:
         self._log = log
+        self._agent_names = agent_names
         # Both counts are for the current second.
         self._shown_count = 0
         self._omitted_count = 0
@@ -46,11 +48,11 @@ class MessagePrinter:
     def show(self, message: AgentMessage) -> None:
         """Print a message, or only count it."""
         if self._log.console.as_json:
-            self._log.event(message_report(message))
+            self._log.event(message_report(message, self._agent_names))
             return
         content = (message.from_agent, message.to_agent, message.message_type, message.group, message.payload)
         if self._shown_count < MAX_SHOWN and content != self._last_shown:
-            self._log.event(message_report(message))
+            self._log.event(message_report(message, self._agent_names))
             self._last_shown = content
             self._shown_count += 1
         else:

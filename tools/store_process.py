@@ -265,6 +265,7 @@ def main(parent_version: int = 0) -> int:
         mismatch = describe_mismatch("the zmesh-node on this machine", parent_version, "its new store process")
         sys.stderr.write(f"{mismatch}\n")
         return 1
+    sys.argv[:] = ["zmesh-node"]  # The mesh lists this as the node's program.
     logging.getLogger().addHandler(logging.NullHandler())
     try:
         # Read without buffering, because a buffer might also consume the ``STOP`` that follows the settings.

@@ -90,6 +90,7 @@ class NodeReference:
                 health=None,
                 weight=1,
                 random_ids=ids,
+                name="the program",
             )
             self.clock = node.plane.runtime.clock
         if server is not None:

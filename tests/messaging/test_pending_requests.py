@@ -31,7 +31,7 @@ class Bench:
         transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
         runtime = NodeRuntime(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
-        self.requests = OpenRequests(loop, runtime.statistics, runtime.clock, runtime.timers)
+        self.requests = OpenRequests(loop, runtime.statistics, runtime.clock, runtime.timers, runtime.agent_names)
         dispatcher = RecordDispatcher(runtime, Mailboxes(runtime), self.requests)
         self.routes = [Route(LocalOutbox(runtime, dispatcher), Kind.REQUEST, 9, 7, 2, 1, 0) for _ in range(2)]
         self.open: list[tuple[float, int, int, asyncio.Future[AgentMessage]]] = []

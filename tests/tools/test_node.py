@@ -39,6 +39,7 @@ from tests.tools.programs import (
     statuses,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
+from zmesh.base.agent_names import AgentNames
 from zmesh.node.real_identity import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
 from zmesh.tools.framework.console import Console
@@ -171,7 +172,7 @@ def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
 
 def test_a_repeated_message_is_printed_once_and_hides_no_other() -> None:
     out = io.StringIO()
-    printer = MessagePrinter(NodeLog(Console(out, as_json=False, lost=print), ""))
+    printer = MessagePrinter(NodeLog(Console(out, as_json=False, lost=print), ""), AgentNames())
 
     def printed_in_a_second(*payloads: bytes) -> list[str]:
         start = out.tell()

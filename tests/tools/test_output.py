@@ -35,6 +35,7 @@ from zmesh import (
     UsageError,
     __version__,
 )
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.model import clean, payload_fields
 from zmesh.tools.commands.members import agent_row, node_row
 from zmesh.tools.framework.console import ExitCode, Report, exit_code_of, run_program
@@ -61,6 +62,10 @@ def node(*, address: str = "10.0.0.6", is_self: bool = False, status: NodeStatus
         agents=(7, 9),
         is_self=is_self,
     )
+
+
+def row_of(node):
+    return node_row(node, AgentNames())
 
 
 def test_an_agent_that_is_busy_or_fails_shows_it() -> None:
@@ -189,8 +194,8 @@ def test_a_relayed_node_is_shown_with_its_relay_instead_of_its_address() -> None
         "+ node lab2 is reached through nas now",
         "+ node lab2 is at tcp://10.0.0.6:7650 now",
     ]
-    assert node_row(joined.node)[2] == "through hub"
-    assert node_row(relayed("hub", "nas").node)[2] == "tcp://10.0.0.6:7650; relayed by hub or nas"
+    assert row_of(joined.node)[2] == "through hub"
+    assert row_of(relayed("hub", "nas").node)[2] == "tcp://10.0.0.6:7650; relayed by hub or nas"
 
 
 def test_a_node_says_once_that_it_is_relayed_and_once_that_this_has_ended() -> None:
@@ -200,26 +205,26 @@ def test_a_node_says_once_that_it_is_relayed_and_once_that_this_has_ended() -> N
 
 
 def test_an_ipv6_address_is_bracketed() -> None:
-    assert node_row(node(address="fd00::2"))[2] == "tcp://[fd00::2]:7650"
+    assert row_of(node(address="fd00::2"))[2] == "tcp://[fd00::2]:7650"
 
 
 def test_rows_say_who_and_where() -> None:
-    assert node_row(node()) == ["lab2", "active", "tcp://10.0.0.6:7650", "7, 9"]
-    assert node_row(node(is_self=True))[2] == "this node"
-    assert node_row(msgspec.structs.replace(node(), connection="unix"))[2] == "tcp://10.0.0.6:7650, by Unix socket"
-    assert node_row(msgspec.structs.replace(node(), connection="tcp"))[2] == "tcp://10.0.0.6:7650, by ZeroMQ"
-    assert node_row(msgspec.structs.replace(node(), connection="tls"))[2] == "tcp://10.0.0.6:7650, by TLS"
+    assert row_of(node()) == ["lab2", "active", "tcp://10.0.0.6:7650", "-", "7, 9"]
+    assert row_of(node(is_self=True))[2] == "this node"
+    assert row_of(msgspec.structs.replace(node(), connection="unix"))[2] == "tcp://10.0.0.6:7650, by Unix socket"
+    assert row_of(msgspec.structs.replace(node(), connection="tcp"))[2] == "tcp://10.0.0.6:7650, by ZeroMQ"
+    assert row_of(msgspec.structs.replace(node(), connection="tls"))[2] == "tcp://10.0.0.6:7650, by TLS"
     assert agent_row(AGENT) == ["9", "echo, sum", "lab2", "active"]
     assert agent_row(AgentNode(node_id="a", agent_id=1, last_heartbeat=1)) == ["1", "-", "a", "active"]
 
 
 def test_a_row_says_where_somebody_is_active_by_hearsay() -> None:
     unheard = msgspec.structs.replace(node(), last_heartbeat=0)
-    assert node_row(unheard)[1] == "active, no contact yet"
-    assert node_row(msgspec.structs.replace(unheard, status=NodeStatus.INACTIVE))[1] == "inactive"
+    assert row_of(unheard)[1] == "active, no contact yet"
+    assert row_of(msgspec.structs.replace(unheard, status=NodeStatus.INACTIVE))[1] == "inactive"
     gone = msgspec.structs.replace(node(), status=NodeStatus.DISCONNECTED)
-    assert node_row(gone)[1] == "disconnected"
-    assert node_row(msgspec.structs.replace(gone, has_left=True))[1] == "left"
+    assert row_of(gone)[1] == "disconnected"
+    assert row_of(msgspec.structs.replace(gone, has_left=True))[1] == "left"
     assert agent_row(AgentNode(node_id="a", agent_id=1))[3] == "active, no contact yet"
 
 
@@ -247,7 +252,7 @@ def test_a_table_aligns_its_columns() -> None:
     ],
 )
 def test_a_message_says_what_it_is(message: AgentMessage, start: str) -> None:
-    report = message_report(message)
+    report = message_report(message, AgentNames())
     assert report.lines[0].startswith(start)
     assert json.loads(json.dumps(report.fields))["from_agent"] == 1
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 import zmesh
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import revoked_machine_in
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import MAX_LISTED, clock_time, summarized
@@ -94,11 +95,11 @@ def name_list(names: Sequence[str]) -> str:
 # -- incidents ---------------------------------------------------------------------------------------------------------
 
 
-def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:
+def problem_finding(activity: NodeActivity, problem: Incident, names: AgentNames) -> Finding:
     """Turn a node's problem into a finding. The finding of a failing agent includes the agent's last error."""
     is_source_obvious = problem.source == activity.node_id or problem.source in problem.reason
     what = problem.reason if is_source_obvious else f"{problem.source}: {problem.reason}"
-    errors = [text for agent_id, _, text in activity.errors if problem.source == f"agent {agent_id}"]
+    errors = [text for agent_id, _, text in activity.errors if problem.source == names.of(agent_id)]
     advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
     text = f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}"
     return Finding(FAULT, text, advice, subject=activity.node_id, cause=f"the problem {problem.kind}")

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, is_builtin, now_ms
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, clean, is_builtin, now_ms
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import LIVE_STATUSES, CommandContext, is_unheard, table_reports
@@ -54,7 +55,8 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
     nodes = _with_unreachable(known, path_problems)
     # A node is "cut off", and shown as unreachable, if a partition or a problem with the route separates it from us.
     cut_off = missing | path_problems.keys()
-    reports = table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off))
+    names = context.network.registry.agent_names
+    reports = table_reports("member", nodes, lambda node: node_row(node, names, is_cut_off=node.node_id in cut_off))
     warnings = [f"! {reason}" for reason in path_problems.values()]
     if len(nodes) > MAX_LISTED and not every:
         reports = summarized(reports, _nodes_summary(context, nodes, cut_off), "members")
@@ -84,7 +86,8 @@ def _visible_nodes(context: CommandContext) -> list[NodeInfo]:
 
 def _nodes_summary(context: CommandContext, nodes: list[NodeInfo], cut_off: set[str]) -> list[str]:
     """The numbers of nodes by status and version, and the nodes that are neither active nor have left."""
-    rows = {node.node_id: node_row(node, is_cut_off=node.node_id in cut_off) for node in nodes}
+    names = context.network.registry.agent_names
+    rows = {node.node_id: node_row(node, names, is_cut_off=node.node_id in cut_off) for node in nodes}
     records = [record for record in context.network.registry.records_up() if record.node_id in rows]
     statuses = counts_text(status_text for _, status_text, *_ in rows.values())
     # The version is the last word of ``software``.
@@ -141,10 +144,11 @@ def _with_unreachable(nodes: list[NodeInfo], path_problems: dict[str, str]) -> l
 CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by ZeroMQ", "": ""}
 
 
-def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
+def node_row(node: NodeInfo, names: AgentNames, *, is_cut_off: bool = False) -> list[str]:
     """The columns of ``members``."""
-    agent_ids = ", ".join(map(str, node.agents)) or "no agents"
-    return [node.node_id, _node_status(node, is_cut_off=is_cut_off), _route(node), agent_ids]
+    agents = ", ".join(names.of(each) if names.is_named(each) else str(each) for each in node.agents)
+    status = _node_status(node, is_cut_off=is_cut_off)
+    return [node.node_id, status, _route(node), clean(node.program) or "-", agents or "no agents"]
 
 
 def _node_status(node: NodeInfo, *, is_cut_off: bool) -> str:
@@ -268,7 +272,7 @@ def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:
         status_text += f", load {route.load}"
     if route is not None and route.breaker != "closed":
         status_text += f", breaker {route.breaker}"
-    return [str(agent.agent_id), ", ".join(agent.capabilities) or "-", agent.node_id, status_text]
+    return [str(agent.agent_id), ", ".join(agent.capabilities) or clean(agent.name) or "-", agent.node_id, status_text]
 
 
 def _agent_fields(agent: AgentNode, route: RouteInfo | None) -> dict[str, object]:

@@ -200,7 +200,9 @@ async def request(
                 to, payload, encoding=encoding, idle_timeout_s=idle_timeout, on_progress=context.show_progress
             )
     summary = summarize(answer.payload, answer.encoding)
-    line = f"{answer.from_agent} on {answer.sender_node or 'this node'} answers: {summary}"
+    names = context.network.registry.agent_names
+    responder = names.of(answer.from_agent) if names.is_named(answer.from_agent) else answer.from_agent
+    line = f"{responder} on {answer.sender_node or 'this node'} answers: {summary}"
     sender = {"from_agent": answer.from_agent, "from_node": answer.sender_node}
     yield Report("answer", [line], {**sender, **value_fields(answer)}, data=answer.payload)
 
@@ -457,7 +459,7 @@ async def listen(
             if isinstance(item, MissedMessages):
                 yield missed_report(item, is_observer=True)
                 continue
-            yield message_report(item)
+            yield message_report(item, context.network.registry.agent_names)
             if queue is not None and item.is_durable:
                 # The reply acknowledges the message.
                 await agent.reply(item)

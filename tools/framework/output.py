@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 import zmesh
 import zmesh.security
+from zmesh.base.agent_names import AgentNames, name_of
 from zmesh.base.model import (
     AgentMessage,
     AgentNode,
@@ -148,9 +149,9 @@ class RegistryReports:
     def _agent_line(self, event: RegistryEvent, agent: AgentNode) -> str:
         node_id = event.node.node_id
         sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node_id, agent.agent_id)))
-        capabilities = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
+        capabilities = f" ({', '.join(agent.capabilities)})" if agent.capabilities and not agent.name else ""
         because = f": {event.reason}" if event.reason else ""
-        return f"{sign} agent {agent.agent_id}{capabilities} on {node_id} {verb}{because}"
+        return f"{sign} {name_of(agent)}{capabilities} on {node_id} {verb}{because}"
 
     def _node_lines(self, event: RegistryEvent) -> list[str]:
         node = event.node
@@ -247,9 +248,9 @@ def partition_line(status: MeshStatus) -> str:
     )
 
 
-def message_report(message: AgentMessage) -> Report:
+def message_report(message: AgentMessage, agent_names: AgentNames) -> Report:
     """A message to the node's own agent."""
-    sender = f"agent {message.from_agent} on {message.sender_node or 'this node'}"
+    sender = f"{agent_names.of(message.from_agent)} on {message.sender_node or 'this node'}"
     fields = {
         "from_agent": message.from_agent,
         "from_node": message.sender_node,
@@ -355,7 +356,9 @@ def banner(
             "policy",
             [] if info.has_policy else ["none: every node may do everything (set one with 'zmesh policy')"],
         ),
-        *_banner_rows("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
+        *_banner_rows(
+            "agents", [f"{agent.agent_id}  {', '.join(agent.capabilities) or agent.name}" for agent in agents]
+        ),
         *_banner_rows("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
     ]
     if DISCOVERY_ADVICE:

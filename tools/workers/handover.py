@@ -66,6 +66,7 @@ class TemporarySubscribers:
                 health=None,
                 weight=1,
                 concurrency=1,
+                name=f"temporary subscriber {name}",
             )
             self._agents.append(agent)
             try:

@@ -5,6 +5,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
 
     model.py        the public data types: agents, nodes, messages, shared values
     records.py      what a node announces about itself to the other members
+    agent_names.py  how texts for people refer to an agent: "function resize", or else "agent 7"
     incidents.py    faults and refusals that an operator should know of, and the log that deduplicates them
     statistics.py   counters and histograms, and their snapshots
     function_history.py   per-minute statistics of functions, for one node and summed for a mesh

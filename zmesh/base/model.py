@@ -317,6 +317,8 @@ class AgentNode(msgspec.Struct, kw_only=True):
     """Whether the agent's health check passes. It is True for an agent without a check."""
     weight: int = 1
     """The agent's share of the messages that are sent with ``Choice.WEIGHTED``."""
+    name: str = ""
+    """What the agent serves, such as "function resize" or "subscriber alarm". It is "" for a plain agent."""
 
 
 @exported_from("zmesh")
@@ -361,6 +363,8 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     """The relay through which the local node reaches the node, possibly itself, or "" for a direct path."""
     is_ephemeral: bool = False
     """Whether the node's machine was admitted with ``zmesh invite --ephemeral``, and is expected to vanish."""
+    program: str = ""
+    """The script, module or command that the node's process runs, such as "report.py". It never has arguments."""
 
 
 @exported_from("zmesh")

@@ -384,6 +384,7 @@ class Coordination(Locks):
             metadata={KEYED: name},
             health=None,
             weight=1,
+            name=f"actor {name}" if cls is KeyRouter else f"keyed agent {name}",
         )
         self._mailboxes[agent.agent_id].calls.make_multiplexed()
         try:

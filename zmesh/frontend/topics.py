@@ -169,7 +169,7 @@ def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
 def _agent_name(network: AgentNetwork, agent_id: int) -> str:
     agent = network.registry.agent(agent_id)
     names = (agent.metadata.get("name"), agent.metadata.get("token"), *agent.capabilities) if agent else ()
-    return next(filter(None, names), f"agent {agent_id}")
+    return next(filter(None, names), network.registry.agent_names.of(agent_id))
 
 
 async def prepare_publish(rights: ClientRights, topic: str) -> None:
@@ -212,6 +212,11 @@ async def join_topic(network: AgentNetwork, agent: Agent, options: SubscribeOpti
     """Subscribe a client's agent. A durable subscription needs an agent of its own, with a ``subscriber_id``."""
     join = local.join if options.durable else local.add_topic
     await join(node_of(network), agent, options)
+
+
+def name_subscriber(network: AgentNetwork, agent: Agent, options: SubscribeOptions) -> None:
+    """Name an agent that exists only for one subscription of a client."""
+    node_of(network).agent_manager.set_name(agent, f"subscriber of {options.topic!r}")
 
 
 def is_event(message: AgentMessage, topic: str) -> bool:
@@ -266,6 +271,7 @@ class ClientFeed:
         agent = await network.register_agent(agent_id, handler=handler, metadata=metadata, concurrency=concurrency)
         self.agent_id = agent.agent_id
         try:
+            name_subscriber(network, agent, options)
             agent.on_missed(lambda missed: self.buffer.miss(missed.count))
             await join_topic(network, agent, options)
             yield

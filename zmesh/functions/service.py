@@ -132,8 +132,9 @@ class FunctionService:
 
         # The agent's limit is higher than the function's, because calls that wait for a slot count as handlers.
         handlers = node.config.handler_concurrency + (options.concurrency or 0)
+        name = f"function {server.name}"
         agent = node.agent_manager.register(
-            agent_id, [server.name], server.handler, server.metadata, health, weight=1, concurrency=handlers
+            agent_id, [server.name], server.handler, server.metadata, health, weight=1, concurrency=handlers, name=name
         )
         server.history.add_sampled_queue(server, partial(server.waiting_in, node.plane.mailboxes[agent.agent_id]))
         # To *defer* a call is to start it in a thread directly, which saves an asyncio task.

@@ -133,6 +133,7 @@ class SubscriberServer:
             weight=1,
             mailbox_limit=max(QUEUE_LIMIT, concurrency),
             concurrency=concurrency,
+            name=f"subscriber {self.name}",
         )
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
 

@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 from typing import Final
 
+from zmesh.base.agent_names import OwnNames, name_of
 from zmesh.base.model import CLOSING_KEY, DESCRIPTION_HASH_KEY, STOPPED_KEY, Overflow
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.process.timers import TimerGroup
@@ -109,7 +110,7 @@ class AgentManager:
         _StallReportsLoader(plane, registry, self.groups)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = plane.links.pacer
-        self.health = HealthMonitor(self._announce_health, runtime.tasks)
+        self.health = HealthMonitor(self._announce_health, runtime.tasks, runtime.agent_names)
         self.homes = AgentHomes(plane, registry, self.agents.by_id, peers.expected_records)
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
         self._matcher = matcher = AddressMatcher(runtime, registry)
@@ -141,6 +142,7 @@ class AgentManager:
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
         self._grace_period_s = grace_period_s
+        self._own_names = OwnNames()
         # The event of a closing agent is set once the agent is removed.
         self._closing: dict[int, asyncio.Event] = {}
         runtime.access.on_sender.append(self.homes.remember_sender)
@@ -165,8 +167,12 @@ class AgentManager:
         payload_views: bool = False,
         concurrency: int | None = None,
         random_ids: range = range(10**11, 10**12),
+        name: str = "",
     ) -> Agent:
-        """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
+        """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``.
+
+        An agent whose id its user does not know needs a ``name``: see ``base/agent_names.py``.
+        """
         is_lasting = agent_id is not None  # An id that the program chose stays the same after a restart.
         if agent_id is None:
             agent_id = self._unused_id(random_ids)
@@ -179,12 +185,13 @@ class AgentManager:
         grants_slots = concurrency is not None and DESCRIPTION_HASH_KEY not in (metadata or {})
         concurrency = checked_concurrency(concurrency, default, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self.agents.by_id:
-            raise AgentExists(f"agent {agent_id} is already registered on this node")
+            raise AgentExists(f"{self._runtime.agent_names.of(agent_id)} is already registered on this node")
         if len(self.agents.by_id) >= MAX_AGENTS:
             raise UsageError(f"too many agents: a node can have at most {MAX_AGENTS}")
         mailbox = self._mailboxes.open(
             agent_id, handler, concurrency, mailbox_limit, overflow, takes_views=payload_views
         )
+        mailbox.name = self._own_names.take(name)
         if grants_slots:
             self.slot_server.add(agent_id, MailboxSlots(mailbox, concurrency))
         agent = self.agents.by_id[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
@@ -193,6 +200,11 @@ class AgentManager:
         # Begin to deliver durable messages to the agent, unless it is still starting.
         self.durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
         return agent
+
+    def set_name(self, agent: Agent, name: str) -> None:
+        """Name an agent that was registered through the public API, which takes no name."""
+        self._mailboxes[agent.agent_id].name = self._own_names.take(name)
+        self.announce(agent.agent_id)
 
     def begin_startup(self, agent_id: int) -> None:
         """Mark an agent as starting. Call this before registering the agent.
@@ -255,7 +267,7 @@ class AgentManager:
                 return
             await stop.poll()
         for call in stop.awaited_calls():
-            handlers.cancel(call, f"agent {mailbox.agent_id} was closed, and its handler did not end in time")
+            handlers.cancel(call, f"{name_of(mailbox)} was closed, and its handler did not end in time")
 
     def yield_id(self, agent: Agent) -> None:
         """Let a replacement have the id of an agent whose handlers have ended.
@@ -277,6 +289,7 @@ class AgentManager:
         self.groups.memberships.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)
         mailbox.close()
+        self._own_names.release(mailbox.name)
         mailbox.reader.fail_unanswered()
         self.announce(agent_id)
         await self.recipients.reporter.forget(agent, groups)
@@ -316,7 +329,8 @@ class AgentManager:
             self._runtime.registrations.remove(agent_id)
         else:
             concurrency = self.slot_server.mailbox_slots_of(agent_id)
-            self._announcer.update(agent_id, agent, concurrency, is_healthy=self.health.is_well(agent_id))
+            name = self._mailboxes[agent_id].name
+            self._announcer.update(agent_id, agent, concurrency, name, is_healthy=self.health.is_well(agent_id))
             if not self.health.is_starting(agent_id):
                 self._runtime.registrations.add(agent_id, agent.capabilities)
         self.forget_routes()
@@ -415,7 +429,7 @@ class _AgentAnnouncer:
     def sorted_records(self) -> tuple[AgentRecord, ...]:
         return tuple(self.records[agent_id] for agent_id in sorted(self.records))
 
-    def update(self, agent_id: int, agent: Agent, concurrency: int, *, is_healthy: bool) -> None:
+    def update(self, agent_id: int, agent: Agent, concurrency: int, name: str, *, is_healthy: bool) -> None:
         previous = self.records.get(agent_id)
         since_ms = self._runtime.wall_ms() if previous is None else previous.since_ms
         queues = tuple(sorted(agent.queues.items()))
@@ -428,6 +442,7 @@ class _AgentAnnouncer:
             queues,
             since_ms,
             concurrency=concurrency,
+            name=name,
         )
         self.records[agent_id] = record
         if previous is not None:

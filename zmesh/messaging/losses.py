@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.model import clean
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
@@ -54,10 +55,16 @@ class Losses:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, node_id: str, statistics: Counters, wall_ms: Callable[[], int]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        node_id: str,
+        statistics: Counters,
+        wall_ms: Callable[[], int],
+        agent_names: AgentNames,
     ) -> None:
         self.log = LossLog()
-        self.warnings = LossWarnings(loop, node_id)
+        self.warnings = LossWarnings(loop, node_id, agent_names)
+        self.agent_names = agent_names
         # A message is *watched* if its sender awaits its outcome.
         self.watched = AwaitedOutcomes()
         self.returns = PendingReturns()
@@ -165,10 +172,10 @@ class Losses:
         # A sender that awaits the outcome gets an exception.
         warns = not self.watched.are_awaited(messages)
         self.send_returned(outbox, returned, _chosen_ids(messages), warns=warns)
-        self.watched.lost(messages, *loss_of(returned, self._node_id))
+        self.watched.lost(messages, *loss_of(returned, self._node_id, self.agent_names))
 
     def send_returned(self, outbox: Outbox, returned: ReturnedWork, ids: Sequence[str], *, warns: bool = True) -> None:
-        cause, detail = loss_of(returned, self._node_id)
+        cause, detail = loss_of(returned, self._node_id, self.agent_names)
         record_loss = partial(
             self.record,
             cause,
@@ -227,7 +234,8 @@ class LossWarnings:
     After an interval without a loss, the next loss of that cause counts as the first again.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, node_id: str) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, node_id: str, agent_names: AgentNames) -> None:
+        self._agent_names = agent_names
         self._loop = loop
         self._node_id = node_id
         self._unlogged: dict[LossCause, UnloggedLosses] = {}
@@ -268,7 +276,7 @@ class LossWarnings:
         if group is not None:
             text += f" in group {group!r}"
         if loss.to_agent is not None:
-            text += f" for agent {loss.to_agent}"
+            text += f" for {self._agent_names.of(loss.to_agent)}"
         if loss.to_node != self._node_id:
             text += f" to node {loss.to_node}"
         text += f" ({loss.cause})"
@@ -286,10 +294,10 @@ def _chosen_ids(messages: Sequence[ReceivedMessage]) -> Sequence[str]:
     return [message.message_id for message in messages]
 
 
-def loss_of(returned: ReturnedWork, receiver_node: str) -> tuple[LossCause, str]:
+def loss_of(returned: ReturnedWork, receiver_node: str, agent_names: AgentNames) -> tuple[LossCause, str]:
     """The cause and the detail under which returned messages are recorded, if no other agent gets them."""
     if returned.reason is ReturnReason.UNKNOWN_AGENT:
-        return LossCause.UNKNOWN_AGENT, f"agent {returned.agent} is not on node {receiver_node}"
+        return LossCause.UNKNOWN_AGENT, f"{agent_names.of(returned.agent)} is not on node {receiver_node}"
     if returned.reason is ReturnReason.CANCELLED:
         return LossCause.AGENT_CLOSED, CANCELLED_AT_STOP
     return LossCause.AGENT_CLOSED, DROPPED_AT_STOP
@@ -408,7 +416,7 @@ class Undeliverable:
         if record_group.kind is Kind.MESSAGE and outbox.closed is None:
             self._losses.send_returned(outbox, returned, record_group.ids or ())
         else:
-            cause, text = loss_of(returned, self._node_id)
+            cause, text = loss_of(returned, self._node_id, self._losses.agent_names)
             self.refuse(outbox, record_group, first, cause, UNKNOWN_AGENT, text)
 
     def refuse(

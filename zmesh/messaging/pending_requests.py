@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from math import ceil, inf
 from typing import Final, TypeVar
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.timers import TimerGroup, Timers
@@ -113,8 +114,14 @@ class OpenRequests:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float], timers: Timers
+        self,
+        loop: asyncio.AbstractEventLoop,
+        statistics: Counters,
+        clock: Callable[[], float],
+        timers: Timers,
+        agent_names: AgentNames,
     ) -> None:
+        self._names = agent_names
         self._loop = loop
         self._timers = timers
         # This is a histogram of request latencies.
@@ -171,7 +178,7 @@ class OpenRequests:
             try:
                 request = requests.pop(correlation)
                 if failed:
-                    request.future.set_exception(_error_from_reply(reply))
+                    request.future.set_exception(_error_from_reply(reply, self._names))
                 else:
                     request.future.set_result(reply)
             # The request has already timed out, failed or been cancelled.
@@ -225,7 +232,7 @@ class OpenRequests:
         for number in unsent:
             request = outbox.requests.pop(number)
             if not request.future.done():
-                request.future.set_exception(_left_before_request(request.route))
+                request.future.set_exception(_left_before_request(request.route, self._names))
         return bool(unsent)
 
     async def wait_to_send(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
@@ -237,11 +244,11 @@ class OpenRequests:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except PeerLost:
             if route.outbox.is_abandoned:
-                raise _left_before_request(route) from None
+                raise _left_before_request(route, self._names) from None
             raise
         except TimeoutError:
             self._statistics.requests_timed_out += 1
-            raise no_answer(route.to_agent, timeout_s) from None
+            raise no_answer(self._names, route.to_agent, timeout_s) from None
 
     # -- deadlines -----------------------------------------------------------------------------------------------------
 
@@ -281,8 +288,10 @@ class OpenRequests:
                 self._statistics.requests_timed_out += 1
                 to = request.route.to_agent
                 followed = self._followed.get(request)
-                error = no_answer(to, request.timeout_s) if followed is None else self.timeout_error(to, followed)
-                request.future.set_exception(error)
+                if followed is None:
+                    request.future.set_exception(no_answer(self._names, to, request.timeout_s))
+                else:
+                    request.future.set_exception(self.timeout_error(to, followed))
         outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
         if not requests:
             del self._outboxes_with_deadlines[outbox]
@@ -291,14 +300,16 @@ class OpenRequests:
         """Build the ``RequestTimeout`` for a request to agent ``to``, at its idle timeout or overall deadline."""
         is_idle_timeout = self.clock() < followed.until
         if not is_idle_timeout:
-            return RequestTimeout(TOO_LATE) if followed.timeout_s is None else no_answer(to, followed.timeout_s)
+            if followed.timeout_s is None:
+                return RequestTimeout(TOO_LATE)
+            return no_answer(self._names, to, followed.timeout_s)
         # A long, recent stall of this process is a likelier cause than a silent agent.
         if self._stall_s > followed.idle_s / 2 and self.clock() - self._stall_ended_at < followed.idle_s:
             return RequestTimeout(
-                f"this process was stalled for {self._stall_s:.1f} s, so it received nothing from agent {to} within "
-                f"{followed.idle_s:g} s: it was suspended, or its event loop was blocked"
+                f"this process was stalled for {self._stall_s:.1f} s, so it received nothing from {self._names.of(to)} "
+                f"within {followed.idle_s:g} s: it was suspended, or its event loop was blocked"
             )
-        return RequestTimeout(f"agent {to} sent no reply and no progress for {followed.idle_s:g} s")
+        return RequestTimeout(f"{self._names.of(to)} sent no reply and no progress for {followed.idle_s:g} s")
 
     def record_delay(self, now: float, late_s: float) -> None:
         """Record an event loop stall if a timer has fired more than ``STALL_S`` seconds late."""
@@ -495,20 +506,20 @@ def without_deadline() -> Generator[None]:
         DEADLINE.reset(token)
 
 
-def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
+def no_answer(names: AgentNames, agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
     # ``timeout_s`` may be slightly less than the user's timeout. Round it, so that the message says 5 s, not 4.9998 s.
     decimals = 3 if timeout_s < 10 else 1
     shown_s = round(timeout_s, decimals) or timeout_s
-    error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
+    error = RequestTimeout(f"{names.of(agent_id)} did not answer within {shown_s:g} s")
     error.agent_id = agent_id
     error.waited_s = timeout_s
     return error
 
 
-def _left_before_request(route: Route) -> PeerLost:
+def _left_before_request(route: Route, names: AgentNames) -> PeerLost:
     node_id = route.outbox.origin.node_id
-    error = PeerLost(f"agent {route.to_agent} was on node {node_id}, which left before the request was sent")
+    error = PeerLost(f"{names.of(route.to_agent)} was on node {node_id}, which left before the request was sent")
     return error.with_case("unsent")
 
 
@@ -517,7 +528,7 @@ def _copy_of(error: NetworkError) -> NetworkError:
     return type(error)(*error.args)
 
 
-def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
+def _error_from_reply(reply: ReceivedMessage, names: AgentNames) -> NetworkError:
     """Convert a FAILURE record into the exception that the requester gets."""
     try:
         error_type, error_text = decode_failure(reply.payload)
@@ -529,6 +540,8 @@ def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
         return ERRORS_BY_TYPE[error_type](error_text)
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
+    if names.is_named(reply.from_agent):
+        failure.args = (f"{names.of(reply.from_agent)} raised {failure.error_type}: {error_text}".removesuffix(": "),)
     if is_expected:
         failure.details = failure_details(reply.payload)
     return failure

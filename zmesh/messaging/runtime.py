@@ -9,6 +9,7 @@ from functools import cached_property
 from math import inf
 from typing import Final
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.function_history import HistoryRecorder
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -52,6 +53,7 @@ class NodeRuntime:
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
         idle_interval_s: float = IDLE_INTERVAL_S,
+        agent_names: AgentNames | None = None,
     ) -> None:
         """Without ``access`` everything is allowed.
 
@@ -69,6 +71,7 @@ class NodeRuntime:
         self.max_message_bytes = max_message_bytes
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
+        self.agent_names = agent_names or AgentNames()
         self.least_wait_s = least_wait_s
         # Slower heartbeats slow down the whole control plane, so the timeouts that depend on it grow by this factor.
         self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S
@@ -80,7 +83,7 @@ class NodeRuntime:
         self.ended_jobs = {"done": 0, "failed": 0}
         self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
-        self.losses = Losses(loop, node_id, self.statistics, self.wall_ms)
+        self.losses = Losses(loop, node_id, self.statistics, self.wall_ms, self.agent_names)
         self.registrations = OwnRegistrations()
         # This gets the sender, incarnation, agents version and newest agents of a frame: see ``ExpectedRecords.heard``.
         self.on_agents_version: Callable[[str, int, int, RecentAgents | None], None] = lambda *_: None

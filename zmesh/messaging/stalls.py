@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.agent_names import AgentNames, name_of
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import clean
 from zmesh.base.process.timers import TimerGroup
@@ -52,6 +53,7 @@ class StallReports:
         self._nodes = registry.table.nodes
         self._groups = groups
         self._incidents = plane.runtime.incidents
+        self._names = plane.runtime.agent_names
         self._timers = plane.runtime.timers
         self._awaited: dict[int, _AwaitedMailbox] = {}
         # For each wait that this node asks about, this says whether the last answer has reported a stall.
@@ -68,7 +70,7 @@ class StallReports:
             if is_stalled and outbox.closed is None:
                 waits[outbox, target] = True
             else:
-                self._incidents.end(STUCK, source=_remote_source(outbox, target))
+                self._incidents.end(STUCK, source=_remote_source(self._names, outbox, target))
         self._waits = waits
         for outbox, target in list(waits):
             if outbox.origin.node_id in self._nodes:
@@ -77,7 +79,7 @@ class StallReports:
         for agent_id, awaited in list(self._awaited.items()):
             if now > awaited.asked_at + FORGET_AFTER_S:
                 del self._awaited[agent_id]
-                self._incidents.end(STUCK, source=_own_source(agent_id))
+                self._incidents.end(STUCK, source=_own_source(self._names, agent_id))
         if waits or self._awaited:
             return now + ASK_INTERVAL_S
         # No event says when a sender begins to wait for a mailbox that is already full.
@@ -98,7 +100,7 @@ class StallReports:
         reason = ""
         if agent_id is not None and agent_id in self._plane.mailboxes:
             reason = self._explain_stall(self._plane.mailboxes[agent_id])
-            self._report(_own_source(agent_id), reason)
+            self._report(_own_source(self._names, agent_id), reason)
         outbox.send_optional_control(StallReport(target, reason))
 
     def _explain_stall(self, mailbox: Mailbox) -> str:
@@ -121,14 +123,14 @@ class StallReports:
             remedy = "add a timeout to its handler, or let the handler send from a new task (asyncio.create_task)"
         else:
             remedy = "read from the agent in one task and send from another (asyncio.gather)"
-        name = mailbox.subscriber[:MAX_NAME_CHARS] or f"agent {mailbox.agent_id}"
+        name = mailbox.subscriber[:MAX_NAME_CHARS] or name_of(mailbox)
         return f"the mailbox of {name} is full, and has been unread for {unread_s:.0f} s while a sender waits: {remedy}"
 
     def _receive_report(self, outbox: Outbox, report: StallReport) -> None:
         if (outbox, report.target) not in self._waits:
             return
         self._waits[outbox, report.target] = bool(report.reason)
-        source = _remote_source(outbox, report.target)
+        source = _remote_source(self._names, outbox, report.target)
         reason = ""
         # If the agent is on this node, ``_answer`` has reported it.
         if report.reason and outbox is not self._plane.local:
@@ -143,10 +145,10 @@ class StallReports:
             self._incidents.end(STUCK, source=source)
 
 
-def _own_source(agent_id: int) -> str:
-    return f"the mailbox of agent {agent_id}"
+def _own_source(names: AgentNames, agent_id: int) -> str:
+    return f"the mailbox of {names.of(agent_id)}"
 
 
-def _remote_source(outbox: Outbox, target: StallTarget) -> str:
-    name = f"topic {target!r}" if isinstance(target, str) else f"agent {target}"
+def _remote_source(names: AgentNames, outbox: Outbox, target: StallTarget) -> str:
+    name = f"topic {target!r}" if isinstance(target, str) else names.of(target)
     return f"{name} on node {outbox.origin.node_id}"

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.bounded import BoundedCache
 from zmesh.base.model import DESCRIPTION_HASH_KEY, ECHO, STARTING_KEY, is_builtin_echo
 from zmesh.base.records import AgentRecord
@@ -51,6 +52,7 @@ class AgentIndex:
         self.reloads: dict[str, str] = {}
         # The nodes that announce ``STARTING_KEY``.
         self.starting: dict[str, None] = {}
+        self.names = AgentNames()
 
     def use_as_last_resort(self, node_id: str) -> None:
         """Let ``capable`` fall back on the agents of ``node_id``, even while that node accepts no work."""
@@ -69,6 +71,7 @@ class AgentIndex:
     def change(self, node_id: str, before: AgentRecord, after: AgentRecord) -> None:
         """Replace the description of an agent."""
         self._remove_entries(node_id, before)
+        self.names.remove(before.agent_id)
         self._add_entries(node_id, after)
 
     def remove(self, node_id: str, agent: AgentRecord) -> None:
@@ -76,10 +79,13 @@ class AgentIndex:
         homes = [(since, home) for since, home in self._claims_by_id.pop(agent.agent_id) if home != node_id]
         if homes:
             self._claims_by_id[agent.agent_id] = homes
+        else:
+            self.names.remove(agent.agent_id)
         self._remove_entries(node_id, agent)
 
     def _add_entries(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
+        self.names.add(agent)
         if RELOADING_KEY in agent.metadata:
             self.reloads[node_id] = agent.metadata[RELOADING_KEY]
         if STARTING_KEY in agent.metadata:
@@ -212,9 +218,9 @@ class AgentIndex:
         idlers = []
         for agent_id, node_id, healthy, _ in capable[:MAX_NAMED_AGENTS]:
             if healthy:
-                idlers.append(f"agent {agent_id} is on node {node_id}, which {why_idle(node_id)}")
+                idlers.append(f"{self.names.of(agent_id)} is on node {node_id}, which {why_idle(node_id)}")
             else:
-                idlers.append(f"agent {agent_id} is unhealthy")
+                idlers.append(f"{self.names.of(agent_id)} is unhealthy")
         more = f", and {len(capable) - MAX_NAMED_AGENTS} more" if len(capable) > MAX_NAMED_AGENTS else ""
         return f" now: {', '.join(idlers)}{more}"
 

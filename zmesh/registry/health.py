@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.model import is_number
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
@@ -61,7 +62,8 @@ class HealthMonitor:
     ``changed`` is called after agents have become healthy or unhealthy: once for all changes in one tick of the loop.
     """
 
-    def __init__(self, changed: Callable[[], None], tasks: Tasks) -> None:
+    def __init__(self, changed: Callable[[], None], tasks: Tasks, agent_names: AgentNames) -> None:
+        self._names = agent_names
         self._changed = changed
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
@@ -98,7 +100,7 @@ class HealthMonitor:
         if health is not None:
             self._healthy[agent_id] = False
             run_checks = partial(self._check_loop, agent_id, health)
-            self._check_tasks[agent_id] = self._tasks.supervise(f"health check of agent {agent_id}", run_checks)
+            self._check_tasks[agent_id] = self._tasks.supervise("health check of an agent", run_checks)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
@@ -119,7 +121,7 @@ class HealthMonitor:
         task.cancel()
         _, running = await asyncio.wait((task,), timeout=STOP_TIMEOUT_S)
         if running:
-            logger.warning("the health check of agent %d is still running after it was cancelled", agent_id)
+            logger.warning("the health check of %s is still running after it was cancelled", self._names.of(agent_id))
 
     async def _check_loop(self, agent_id: int, health: HealthCheck) -> None:
         while True:
@@ -139,9 +141,9 @@ class HealthMonitor:
             return
         self._healthy[agent_id] = is_well
         if is_well:
-            logger.info("agent %d is healthy", agent_id)
+            logger.info("%s is healthy", self._names.of(agent_id))
         else:
-            logger.warning("agent %d is unhealthy: its health check %s", agent_id, failure, exc_info=error)
+            logger.warning("%s is unhealthy: its health check %s", self._names.of(agent_id), failure, exc_info=error)
         if self._notification is None:
             self._notification = self._loop.call_soon(self._notify)
 

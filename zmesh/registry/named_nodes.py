@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from zmesh.base.agent_names import name_of
 from zmesh.base.model import ECHO, UNREACHABLE_KEY, NodeStatus, is_builtin_echo
 from zmesh.base.records import AgentRecord
 from zmesh.errors import UnknownAgent
@@ -87,7 +88,7 @@ def _why_unusable(registry: Registry, node_id: str, agent: AgentRecord) -> str:
     if status is not NodeStatus.ACTIVE and not is_last_resort:
         return f"node {node_id} {WHY_IDLE[status]}"
     if not agent.healthy:
-        return f"agent {agent.agent_id} is unhealthy"
+        return f"{name_of(agent)} is unhealthy"
     # Requests are routed by agent id, so they would reach a local agent with the same id, or else the id's owner.
     home = registry.home_of(agent.agent_id)
     if table.own is not None and agent.agent_id in table.own.agents:

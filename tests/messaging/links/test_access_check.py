@@ -64,7 +64,9 @@ class Bench:
         mailboxes = Mailboxes(self.runtime)
         mailboxes.open(1, lambda message: self.heard.append(message.payload), 1, 9, Overflow.BLOCK)
         self.starter = mailboxes.handlers.starter
-        requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock, self.runtime.timers)
+        requests = OpenRequests(
+            loop, self.runtime.statistics, self.runtime.clock, self.runtime.timers, self.runtime.agent_names
+        )
         self.dispatcher = RecordDispatcher(self.runtime, mailboxes, requests)
         LocalOutbox(self.runtime, self.dispatcher)
         self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), send_control=self.told.append)

@@ -47,7 +47,7 @@ class Bench:
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
         dispatcher = RecordDispatcher(
-            runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock, runtime.timers)
+            runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock, runtime.timers, runtime.agent_names)
         )
         # No other agent takes the messages of a closed one.
         dispatcher.register_control(

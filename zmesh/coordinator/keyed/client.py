@@ -190,6 +190,7 @@ class KeyedAgents:
         self._store = store
         self._clock = runtime.clock
         self._incidents = runtime.incidents
+        self._agent_names = runtime.agent_names
         self._process = process
         self._ttl_s = checked_lock_ttl(ttl_s)
         self._validity_s = trust_s
@@ -394,8 +395,8 @@ class KeyedAgents:
         if isinstance(error, NotJoined):
             return NotJoined(f"this node has left the mesh: join again, and call keyed({self.name!r}) again")
         if len(error.args) == 1:
-            text = re.sub(rf"\bagent {target}\b", lambda _: str(AgentKey(self.name, key)), str(error))
-            text = re.sub(rf"\bagent {self._own_agent.agent_id}\b", "a caller", text)
+            host = re.escape(self._agent_names.of(target))
+            text = re.sub(rf"\b{host}(?!\w)", lambda _: str(AgentKey(self.name, key)), str(error), count=1)
             if self._store.absence and _is_lost(error):
                 text = f"{text}; {self._store.absence}"
             error.args = (text,)

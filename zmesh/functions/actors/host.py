@@ -151,7 +151,13 @@ class ActorHost:
                 metadata = method.server.metadata | {ACTOR_KEY: "read" if method.is_read_only else "write"}
                 handler: Any = partial(self._receive, method)
                 agent = node.agent_manager.register(
-                    agent_id=None, capabilities=[name], handler=handler, metadata=metadata, health=None, weight=1
+                    agent_id=None,
+                    capabilities=[name],
+                    handler=handler,
+                    metadata=metadata,
+                    health=None,
+                    weight=1,
+                    name=f"actor {name}",
                 )
                 # All keys share this mailbox. Remove its concurrency limit, so that a slow key cannot block the others.
                 node.plane.mailboxes[agent.agent_id].calls.make_multiplexed()

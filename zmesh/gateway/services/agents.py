@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from zmesh.base.agent_names import name_of
 from zmesh.base.model import (
     UNREACHABLE_KEY,
     AgentMessage,
@@ -66,7 +67,7 @@ async def register_agent(
                 await rights.network.unregister_agent(agent_id)
         elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
             raise AgentExists(
-                f"agent {agent_id} is already registered on node {holder.node_id}: choose another id, or try again "
+                f"{name_of(holder)} is already registered on node {holder.node_id}: choose another id, or try again "
                 "when that agent or its node is gone"
             )
     metadata = {**metadata, "token": rights.name}

@@ -102,6 +102,7 @@ class ExternalFunction:
             health=None,
             weight=1,
             concurrency=max_handlers,
+            name=f"function {name}",
         )
         node.agent_manager.slot_server.add(self.agent.agent_id, self._slots)
         self._history = node.plane.runtime.history.series(name, "calls")

@@ -27,6 +27,7 @@ from zmesh import (
     NodeInfo,
     NodeStatus,
 )
+from zmesh.base.agent_names import name_of
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import MeshStatus, is_builtin, now_ms
 from zmesh.base.process.tasks import MAX_QUERIED, Tasks
@@ -386,7 +387,7 @@ def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | Non
         failed=failed,
         errors=[(at_ms, text) for source_id, at_ms, text in activity.errors if source_id == agent_id],
         is_failing=any(
-            (problem.kind, problem.source) == (IncidentKind.AGENT_FAILING, f"agent {agent_id}")
+            (problem.kind, problem.source) == (IncidentKind.AGENT_FAILING, name_of(agent.info))
             for problem in activity.problems
         ),
     )

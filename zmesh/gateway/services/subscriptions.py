@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from zmesh.base.wildcards import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused, UsageError
 from zmesh.frontend.authorization import SUBSCRIBE, WATCH, act_to_join
+from zmesh.frontend.topics import name_subscriber
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -109,6 +110,7 @@ class ClientSubscriptions:
                 self.durable_agents[group] = await network.register_agent(
                     agent_id, (), handler, metadata, concurrency=1
                 )
+                name_subscriber(network, self.durable_agents[group], options)
         elif (before.durable or options.durable) and before != options:
             raise UsageError(f"{group!r} is already joined with other options, and one join is durable: leave it first")
 

@@ -93,7 +93,7 @@ function machinesOf(nodes) {
 }
 
 /** Metadata is chosen by the agent itself, and must not pass for a name. */
-export const agentName = (info) => info.capabilities.join(", ") || "unnamed agent";
+export const agentName = (info) => info.capabilities.join(", ") || info.name || "unnamed agent";
 export const agentLink = (info) => [
   agentName(info),
   "function" in info.metadata && info.capabilities.length && functionHref(info.capabilities[0]),
@@ -113,9 +113,9 @@ function problemsOf({ node_id: gateway, nodes, jobs_without_worker: jobs }) {
     const isExplained = problems?.some(({ kind }) => ["overloaded", "no_more_files"].includes(kind));
     if (isUnanswered && !isExplained && info.status !== "inactive") add(name, "unanswered", null, UNANSWERED);
     for (const { kind, source, reason, at_ms: since } of problems ?? []) {
-      const agent = agents.find((each) => source === `agent ${each.info.agent_id}`);
+      const agent = agents.find((each) => source === (each.info.name || `agent ${each.info.agent_id}`));
       let text = source === name || reason.includes(source) ? reason : `${source}: ${reason}`;
-      if (agent?.info.capabilities.length)
+      if (agent?.info.capabilities.length && !agent.info.name)
         text = text.replace(new RegExp(`${source}( \\(.*?\\)(?= ))?`), () => agentName(agent.info));
       const error = kind === "agent_failing" && agent?.errors[0];
       add(name, `${kind} ${text}`, since || null, error ? `${text}\n${oneLine(error[1])}` : text);

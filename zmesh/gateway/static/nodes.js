@@ -64,6 +64,7 @@ const NODE_COLUMNS = [
     links(() => [[row.name, row.address]])(cell);
   },
   healthBadge,
+  text(({ info }) => info?.program ?? ""),
   links((row) => row.serves, 4),
   rateColumn("handled"),
   (cell, { nodes }) =>
@@ -89,7 +90,7 @@ function machineRows(machine, shown) {
 export const nodeList = {
   update(mesh, { filters }) {
     const isWanted = (node) =>
-      matches(filters.q, node.name, node.info.zone, STATE_NAMES[node.health], ...node.serves.map(([name]) => name));
+      matches(filters.q, node.name, node.info.zone, node.info.program, STATE_NAMES[node.health], ...node.serves.map(([name]) => name));
     const machines = mesh.machines.filter(
       ({ name, nodes }) => name === (filters.machine ?? name) && nodes.some(isWanted),
     );
@@ -138,6 +139,7 @@ export const nodePage = {
     fillProblems($("node-problems"), problemsOn(mesh, name));
     writeFacts($("node-facts"), {
       Machine: [[parts[1], href(["nodes"], { machine: parts[1] })]],
+      Program: info.program,
       Serves: node.serves,
       Address: info.is_self ? "serves this page" : address,
       "Reached through": (info.relay ? [info.relay] : info.relays).map(nodeLink),
@@ -196,7 +198,7 @@ const AGENT_COLUMNS = [
 
 /** Failing agents come first, then named and unnamed ones, and zmesh's own last. */
 export function fillAgents(table, agents, empty) {
-  const rank = (agent) => (agent.is_failing ? 0 : agent.is_builtin ? 3 : agent.info.capabilities.length ? 1 : 2);
+  const rank = (agent) => (agent.is_failing ? 0 : agent.is_builtin ? 3 : agent.info.capabilities.length || agent.info.name ? 1 : 2);
   const sorted = agents.toSorted(
     (one, other) => rank(one) - rank(other) || compareNames(agentName(one.info), agentName(other.info)),
   );
@@ -220,7 +222,7 @@ export const agentList = {
 
   update(mesh, { filters }) {
     const found = mesh.agents.filter(({ info }) =>
-      matches(filters.q, ...info.capabilities, info.agent_id, info.node_id),
+      matches(filters.q, ...info.capabilities, info.name, info.agent_id, info.node_id),
     );
     fillAgents($("agent-list"), found, filters.q ? "No agent matches." : "There are no agents yet.");
     writeOrHide($("agent-note"), truncation(filters.q ? found.length : mesh.agent_count, "agent"));

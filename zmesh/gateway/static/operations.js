@@ -216,8 +216,8 @@ function showFailures({ agents }) {
 
 async function loadIncidents(_route, { agents }) {
   const [losses, incidents] = await Promise.all([read("v1/losses"), read("v1/incidents")]);
-  const names = new Map(agents.map(({ info }) => [`agent ${info.agent_id}`, info.capabilities[0]]));
-  const named = (source) => names.get(source) ?? source;
+  const names = new Map(agents.map(({ info }) => [`agent ${info.agent_id}`, info.capabilities[0] || info.name]));
+  const named = (source) => names.get(source) || source;
   const party = (node, agent) => (agent === null ? (node ?? "?") : `${named(`agent ${agent}`)} on ${node ?? "?"}`);
   fill(
     $("losses"),

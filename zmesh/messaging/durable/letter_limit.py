@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.durable.storage.dead_letters import MAX_ERROR_CHARACTERS, FailedAttempts
 from zmesh.messaging.durable.storage.rows import StoredSpan
@@ -35,13 +36,17 @@ class LetterLimit:
     neither pause an agent, nor multiply the limit by making up agent ids.
     """
 
-    def __init__(self, incidents: IncidentLog, limit_bytes: int, on_change: Callable[[int], None]) -> None:
+    def __init__(
+        self, incidents: IncidentLog, agent_names: AgentNames, limit_bytes: int, on_change: Callable[[int], None]
+    ) -> None:
         """``on_change`` is called with an agent's id when that agent must be paused or resumed."""
         self._incidents = incidents
+        self._agent_names = agent_names
         self._limit_bytes = limit_bytes
         self._on_change = on_change
         self._accounts: dict[int, _Account] = {}
-        self.full_accounts: set[int] = set()
+        # Maps each full account to the source of its incident.
+        self.full_accounts: dict[int, str] = {}
 
     def add(self, stored: StoredSpan, failure: FailedAttempts, payload_bytes: int, count: int = 1) -> None:
         """Record that ``count`` messages of a span, with ``payload_bytes`` in total, have become dead letters."""
@@ -66,13 +71,11 @@ class LetterLimit:
             self._set_full(key, is_full=is_full)
 
     def _set_full(self, key: int, *, is_full: bool) -> None:
-        source = "denied messages" if key == DENIED else f"agent {key}"
         if is_full:
-            self.full_accounts.add(key)
+            source = self.full_accounts[key] = "denied messages" if key == DENIED else self._agent_names.of(key)
             self._incidents.begin(IncidentKind.DEAD_LETTERS_FULL, source=source, reason=self.explain(key))
         else:
-            self.full_accounts.remove(key)
-            self._incidents.end(IncidentKind.DEAD_LETTERS_FULL, source=source)
+            self._incidents.end(IncidentKind.DEAD_LETTERS_FULL, source=self.full_accounts.pop(key))
         if key != DENIED:
             self._on_change(key)
 
@@ -84,4 +87,4 @@ class LetterLimit:
                 f"the dead letters of denied messages {limit}, so further denied messages wait at their senders, and "
                 f"no copy is made for a subscriber that the policy denies: {REMEDY}"
             )
-        return f"the dead letters of agent {key} {limit}, so its durable messages wait: {REMEDY}"
+        return f"the dead letters of {self._agent_names.of(key)} {limit}, so its durable messages wait: {REMEDY}"

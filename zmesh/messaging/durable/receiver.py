@@ -160,7 +160,9 @@ class DurableInbox:
         self._losses = InboxLosses(runtime, self.spans)
         self._path_order = PathOrder(self.spans, self.machine, locator, runtime.clock)
         self.letter_expiries = LetterExpiries(runtime, self.table)
-        self.letter_limit = LetterLimit(runtime.incidents, letter_limit_bytes, self._pause_or_resume)
+        self.letter_limit = LetterLimit(
+            runtime.incidents, runtime.agent_names, letter_limit_bytes, self._pause_or_resume
+        )
         self.stale_letters = StaleLetterChecks(runtime, locator, acks)
         # The progress goes to the senders that keep copies: it tells them of attempts, and of ended messages.
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
@@ -1105,8 +1107,8 @@ class InboxLosses:
 
     def report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
         reason = (
-            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
-            "dead-letters list' or network.dead_letters(), then replay or purge it"
+            f"message {message_id} to {self._runtime.agent_names.of(to_agent)} was dead-lettered ({error[:200]!r}): "
+            "inspect it with 'zmesh dead-letters list' or network.dead_letters(), then replay or purge it"
         )
         self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 

@@ -166,15 +166,16 @@ class StuckAgentReporter:
 
     def __init__(self, runtime: NodeRuntime, inbox: DurableInbox) -> None:
         self._incidents = runtime.incidents
+        self._names = runtime.agent_names
         self._inbox = inbox
         self._open_sources: list[str] = []
 
     def update(self, now: float) -> None:
         stuck = {
-            f"durable messages for agent {agent}": (
-                f"durable messages are queued behind message {message_id}, on which agent {agent} has reported no "
-                f"progress for {silent_s:.0f} s: add a timeout to the handler, call 'await message.progress()' during "
-                "long work, or start reading the agent's messages"
+            f"durable messages for {self._names.of(agent)}": (
+                f"durable messages are queued behind message {message_id}, on which {self._names.of(agent)} has "
+                f"reported no progress for {silent_s:.0f} s: add a timeout to the handler, call 'await "
+                "message.progress()' during long work, or start reading the agent's messages"
             )
             for agent, message_id, silent_s in self._inbox.stalled_agents(now, STUCK_S)
         }
@@ -215,7 +216,9 @@ def _sample_of(spans: list[StoredSpan]) -> list[StoredSpan]:
 
 def _source(agent: int, span: StoredSpan) -> str:
     """Return the source of a problem. An address is described by name, because its ``waiting_id`` is only a hash."""
-    return _describe_receiver(agent, span.address) if agent == waiting_id(span.address) else str(agent)
+    if agent == waiting_id(span.address) or is_queue(span.target):
+        return _describe_receiver(agent, span.address)
+    return str(agent)
 
 
 def _explain(agent: int, spans: list[StoredSpan], count: int, state: str) -> str:
@@ -227,6 +230,8 @@ def _explain(agent: int, spans: list[StoredSpan], count: int, state: str) -> str
     receiver = f"agent {agent}"
     if agent == waiting_id(spans[0].address):
         receiver = "their queue group" if is_queue(spans[0].target) else "their receiver"
+    elif is_queue(spans[0].target):
+        receiver = "their subscriber"
     return (
         f"durable messages on this node are waiting for {receiver}, which {state} ({count:,}: "
         f"{', '.join(ids)}): start {remedy}"

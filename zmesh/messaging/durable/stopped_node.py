@@ -205,10 +205,10 @@ def waits_at_sender(*, is_out: bool) -> MessageReport:
     return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
 
 
-def waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
+def waits_at_receiver(receiver: str, attempts: int) -> MessageReport:
     """Describe a message in the inbox, which no handler has finished yet."""
     progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
-    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
+    return report_with(MessageState.DELIVERED, f"in this journal, for {receiver}, {progress}")
 
 
 def sealed_error(letter: DeadLetter) -> UsageError:

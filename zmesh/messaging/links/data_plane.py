@@ -28,7 +28,9 @@ class DataPlane:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
         self.runtime = runtime
         self.mailboxes = Mailboxes(runtime)
-        self.requests = OpenRequests(runtime.loop, runtime.statistics, runtime.clock, runtime.timers)
+        self.requests = OpenRequests(
+            runtime.loop, runtime.statistics, runtime.clock, runtime.timers, runtime.agent_names
+        )
         self.dispatcher = RecordDispatcher(runtime, self.mailboxes, self.requests)
         self.links = LinkTable(runtime, self.dispatcher, idle_link_s=idle_link_s, find=find)
         # Agents of this node send to each other through the local outbox.

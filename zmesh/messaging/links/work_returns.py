@@ -58,12 +58,14 @@ class WorkReturns:
             if batch.reply_to is None:
                 self._losses.give_back(outbox, messages, ReturnReason.RECALLED)
             else:
-                _turn_down(outbox, recall.agent, filter(batch.is_wanted, messages))
+                _turn_down(
+                    outbox, recall.agent, self._losses.agent_names.of(recall.agent), filter(batch.is_wanted, messages)
+                )
 
 
-def _turn_down(outbox: Outbox, agent_id: int, requests: Iterable[ReceivedMessage]) -> None:
+def _turn_down(outbox: Outbox, agent_id: int, name: str, requests: Iterable[ReceivedMessage]) -> None:
     """Answer recalled requests with the error at which their callers choose another agent."""
-    failure = encode_failure(UNKNOWN_AGENT, f"agent {agent_id} is stopping, and has not begun the request")
+    failure = encode_failure(UNKNOWN_AGENT, f"{name} is stopping, and has not begun the request")
     for request in requests:
         route = answer_route(outbox, Kind.FAILURE, request.from_agent, agent_id)
         outbox.append_reply(route, request._number, failure, request.priority)

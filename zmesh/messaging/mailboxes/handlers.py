@@ -27,6 +27,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
@@ -135,9 +136,9 @@ def handler_name(handler: object) -> str:
     return f"{local_name}()"
 
 
-def for_log(message: AgentMessage) -> str:
+def for_log(message: AgentMessage, agent_names: AgentNames) -> str:
     """A message without its payload, which may have been sealed or stored encrypted."""
-    return f"message {message.message_id} from agent {message.from_agent} on {message.sender_node}"
+    return f"message {message.message_id} from {agent_names.of(message.from_agent)} on {message.sender_node}"
 
 
 def describe_error(error: BaseException) -> tuple[str, str]:
@@ -677,6 +678,7 @@ class FailureReporter:
         self._statistics = runtime.statistics
         self._losses = runtime.losses
         self._tracing = runtime.tracing
+        self.agent_names = runtime.agent_names
         # If the agent is closed, the events from this ``Batch.position`` on are dropped without a warning.
         self.unsubscribed_at = 0 if handler is None else inf
 
@@ -698,14 +700,15 @@ class FailureReporter:
             return
         self._statistics.handlers_failed += 1
         if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
-            logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)
+            logger.info("%s: the caller of a stream is gone: %s", self.agent_names.of(self._agent_id), error)
             return
         self.failures.raised(*describe_error(error))
+        described = for_log(message, self.agent_names)
         if isinstance(error, HandledElsewhere):
             # The handler ran in another process, such as a browser, so there is no useful traceback.
-            logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
+            logger.warning("%s failed (%s): %s", handler_name(self._handler), described, error)
         else:
-            logger.error("%s raised an exception (%s)", handler_name(self._handler), for_log(message), exc_info=error)
+            logger.error("%s raised an exception (%s)", handler_name(self._handler), described, exc_info=error)
         if batch.reply_to is not None:
             self._answers.failure(batch.reply_to, message, *describe_error(error))
         elif not batch.is_durable:
@@ -782,7 +785,7 @@ class FailureReporter:
         """Report dropped messages to their requesters, and with ``notifies_sender`` to other senders too."""
         if not messages:
             return
-        text = f"the mailbox of agent {self._agent_id} was full"
+        text = f"the mailbox of {self.agent_names.of(self._agent_id)} was full"
         self._record_loss(LossCause.OVERFLOW, messages, text)
         for message in messages:
             self._refuse_request(message, batch.reply_to, MAILBOX_FULL, text)
@@ -818,7 +821,7 @@ class FailureReporter:
         return len(messages)
 
     def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
-        text = f"agent {self._agent_id} was closed before it handled the request"
+        text = f"{self.agent_names.of(self._agent_id)} was closed before it handled the request"
         self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
 
     def _refuse_request(self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str) -> None:

@@ -49,6 +49,7 @@ class Mailbox:
         takes_views: bool,
     ) -> None:
         self.agent_id = agent_id
+        self.name = ""  # The agent's name, if it has one.
         self.takes_views = takes_views  # The agent receives large payloads as memoryviews, which saves a copy.
         self.clock = runtime.clock
         self._timers = runtime.timers

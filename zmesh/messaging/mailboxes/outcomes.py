@@ -65,7 +65,8 @@ class HandlerOutcomes:
         if not self._has_dropped_answer:
             self._has_dropped_answer = True
             advice = "its sender must use request() to get it"
-            logger.warning("the answer of agent %d to a one-way QUERY is dropped: %s", self._agent_id, advice)
+            name = self._reporter.agent_names.of(self._agent_id)
+            logger.warning("the answer of %s to a one-way QUERY is dropped: %s", name, advice)
 
     def was_cancelled(self, call: RunningHandler) -> bool:
         """Whether zmesh has cancelled the handler, because its request was given up or the node shuts down."""
@@ -82,7 +83,7 @@ class HandlerOutcomes:
             logger.error(
                 "%s raised an exception after it was cancelled (%s)",
                 handler_name(self._handler),
-                for_log(message),
+                for_log(message, self._reporter.agent_names),
                 exc_info=error,
             )
             self._reporter.report_cancellation(batch, message, call)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from math import inf
 from typing import Any, Final
 
+from zmesh.base.agent_names import AgentNames
 from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import AgentMessage
 from zmesh.errors import is_rejection
@@ -70,7 +71,7 @@ class BacklogReader:
         self._is_polled = False
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
-        self._unconfirmed = UnconfirmedMessages(self.reply, answers.failure)
+        self._unconfirmed = UnconfirmedMessages(self.reply, answers.failure, runtime.agent_names)
         self.unanswered = UnansweredRequests()
         self._is_closed = False
 
@@ -210,7 +211,7 @@ class BacklogReader:
         """Fail the requests that were read but not answered, because the agent is closing."""
         for message in self.unanswered.take_all():
             if message._reply_to is not None:
-                text = f"agent {self._agent_id} was closed before it replied"
+                text = f"{self._reporter.agent_names.of(self._agent_id)} was closed before it replied"
                 self._answers.failure(message._reply_to, message, CANCELLED, text)
 
     def reject_durable(self, durable_id: str, error_type: str, reason: str) -> None:
@@ -249,10 +250,12 @@ class UnconfirmedMessages:
         self,
         reply: Callable[[ReceivedMessage, bytes], object],
         fail: Callable[[Outbox, ReceivedMessage, str, str], object],
+        agent_names: AgentNames,
     ) -> None:
         """``reply`` confirms a message that its reader has not answered, and ``fail`` reports a reader's exception."""
         self._reply = reply
         self._fail = fail
+        self._agent_names = agent_names
         self._last_read: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
         self._tasks_with_callback: dict[asyncio.Task[Any], None] = {}
         self._running_readers: dict[asyncio.Task[Any], None] = {}
@@ -300,7 +303,8 @@ class UnconfirmedMessages:
         outbox = message._reply_to
         message._reply_to = None
         if not is_rejection(error):
-            logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
+            described = for_log(message, self._agent_names)
+            logger.error("the asyncio task that received %s raised an exception", described, exc_info=error)
         self._fail(outbox, message, *describe_durable_error(error))
 
     def reject(self, durable_id: str, error_type: str, reason: str) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from zmesh.base.agent_names import name_of
 from zmesh.base.backoff import Backoff
 from zmesh.messaging.losses import way_back
 from zmesh.messaging.mailboxes.batches import Batch
@@ -212,7 +213,7 @@ class HandlerStop:
             # Long work is what a supervisor's grace period is for.
             logging.INFO if self._limits.drains else logging.WARNING,
             "%s waits up to %.0f s more for the handlers that still run: %s",
-            "leaving the mesh" if self._only is None else f"closing agent {self._only.agent_id}",
+            "leaving the mesh" if self._only is None else f"closing {name_of(self._only)}",
             self.ends_at - self._clock(),
             ", ".join(dict.fromkeys(mailbox.handler_name for mailbox in mailboxes)),
         )

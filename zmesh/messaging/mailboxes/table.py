@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
+from zmesh.base.agent_names import name_of
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Overflow
 from zmesh.base.process.timers import TimerGroup
@@ -55,7 +56,7 @@ class Mailboxes(dict[int, Mailbox]):
         self.request_control = RequestControl(self, self.handlers)
         self._latest_policy_pass: _PolicyPass | None = None
         self._sweep_at = 0.0
-        self._stuck_agents: dict[int, None] = {}
+        self._stuck_agents: dict[str, None] = {}
         # These agents were active since the last call of ``take_used``.
         self._used_agents: dict[int, None] = {}
         runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
@@ -131,14 +132,14 @@ class Mailboxes(dict[int, Mailbox]):
         if (work := self.handlers.find(origin, number)) is not None:
             agent_id = work.message.to_agent
             if agent_id not in self:
-                return f"being handled by agent {agent_id}, which is closed"
-            return f"being handled by agent {agent_id}"
+                return f"being handled by {self._runtime.agent_names.of(agent_id)}, which is closed"
+            return f"being handled by {self._runtime.agent_names.of(agent_id)}"
         last_started = self.handlers.last_started_agent
         if last_started is not None and last_started in self and self[last_started].is_starting(origin, number):
-            return f"next in line for the handler of agent {last_started}"
+            return f"next in line for the handler of {self._runtime.agent_names.of(last_started)}"
         if (batch := self.handlers.waiting.find(origin, number)) is not None:
             queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left
-            return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
+            return f"in the mailbox of {self._runtime.agent_names.of(batch.agent_id)} (queue length: {queued})"
         return ""
 
     def _sweep(self, now: float) -> float:
@@ -151,15 +152,14 @@ class Mailboxes(dict[int, Mailbox]):
         busy_mailboxes = [mailbox for mailbox in self.busy() if mailbox.needs_sweep]
         self._sweep_at = now + max(SWEEP_INTERVAL_S, len(busy_mailboxes) * SWEEP_INTERVAL_PER_BUSY_MAILBOX_S)
         for mailbox in busy_mailboxes:
-            agent_id = mailbox.agent_id
             waited_s = mailbox.sweep(now)
             if waited_s >= mailbox.stuck_after_s:
-                self._stuck_agents[agent_id] = None
+                self._stuck_agents[name_of(mailbox)] = None
                 reason = _describe_stuck(mailbox, waited_s)
-                incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
-        for agent_id in stuck_before:
-            if agent_id not in self._stuck_agents:
-                incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
+                incidents.begin(IncidentKind.HANDLERS_STUCK, source=name_of(mailbox), reason=reason)
+        for name in stuck_before:
+            if name not in self._stuck_agents:
+                incidents.end(IncidentKind.HANDLERS_STUCK, source=name)
         return self._sweep_at if busy_mailboxes else inf
 
     def policy_changed(self) -> None:
@@ -279,6 +279,6 @@ def _describe_stuck(mailbox: Mailbox, waited_s: float) -> str:
             f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
         )
     return (
-        f"agent {mailbox.agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
+        f"{name_of(mailbox)} is at its concurrency limit ({mailbox.running}), and no handler has returned "
         f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its concurrency"
     )

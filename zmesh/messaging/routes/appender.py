@@ -71,7 +71,9 @@ class MessageAppender:
             async with asyncio.timeout(min(ttl_s, CONFIRM_S)):
                 await link.flush_control_messages()
         if not link.is_confirmed:
-            raise UnknownAgent(f"agent {route.to_agent} is on node {link.node_id}, which is not responding")
+            raise UnknownAgent(
+                f"{self._runtime.agent_names.of(route.to_agent)} is on node {link.node_id}, which is not responding"
+            )
         route = route.copy()
         self._continue_after_wait(route, expires_at if route.ttl_ms else None)
         return route
@@ -150,10 +152,12 @@ class MessageAppender:
         node_id = route.outbox.origin.node_id
         if self._router.should_move(route):
             route.outbox.pass_turn(route.to_agent)
-            raise PeerLost(f"agent {route.to_agent} on node {node_id} is stopping")
+            raise PeerLost(f"{self._runtime.agent_names.of(route.to_agent)} on node {node_id} is stopping")
         if WAITS_FOR_READY.get() and self._registry.table.is_leaving_peer(node_id):
             route.outbox.pass_turn(route.to_agent)
-            raise UnknownAgent(f"agent {route.to_agent} is on node {node_id}, which is leaving the mesh")
+            raise UnknownAgent(
+                f"{self._runtime.agent_names.of(route.to_agent)} is on node {node_id}, which is leaving the mesh"
+            )
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 

@@ -64,7 +64,9 @@ class CyclicSender:
         # The limiter may wait, so it gets functions with which it can check again.
         measure_backlog = partial(self._unfinished_bytes, receiver)
         list_receivers = partial(_receivers_of, route)
-        await self._limiter.admit(sender, f"agent {route.to_agent}", measure_backlog, list_receivers)
+        await self._limiter.admit(
+            sender, self._plane.runtime.agent_names.of(route.to_agent), measure_backlog, list_receivers
+        )
         self._local_outbox.check_open()
         if label is not None:
             return self._local_outbox.append_labelled(route, payload, label)

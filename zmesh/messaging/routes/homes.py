@@ -95,8 +95,8 @@ class AgentHomes:
         node_id = self._registry.home_of(agent_id)
         if node_id is not None and self.has_ended(node_id):
             raise UnknownAgent(
-                f"agent {agent_id} was on node {node_id}, whose process has ended: pass wait_for_ready=True to wait "
-                "for its next process"
+                f"{self._runtime.agent_names.of(agent_id)} was on node {node_id}, whose process has ended: pass "
+                "wait_for_ready=True to wait for its next process"
             )
         return self.outbox_to(agent_id)
 

@@ -127,21 +127,25 @@ class Readiness:
             return str(unknown_agent(self._registry, to))
         status = self._registry.table.nodes[node_id].status
         if status in UNRESPONSIVE:
-            return f"agent {to} is on node {node_id}, which {WHY_IDLE[status]}"
+            return f"{self._runtime.agent_names.of(to)} is on node {node_id}, which {WHY_IDLE[status]}"
         return self._why_leaving(to, node_id)
 
     def _why_leaving(self, agent_id: int, node_id: str) -> str:
         if self._registry.table.is_leaving_peer(node_id):
-            return f"agent {agent_id} is on node {node_id}, which is leaving the mesh"
+            return f"{self._runtime.agent_names.of(agent_id)} is on node {node_id}, which is leaving the mesh"
         # An agent's own last work may still send to it.
         is_closing = CLOSING_KEY in self._registry.agents_of(node_id)[agent_id].metadata
-        return f"agent {agent_id} is being closed" if is_closing and node_id != self._runtime.node_id else ""
+        return (
+            f"{self._runtime.agent_names.of(agent_id)} is being closed"
+            if is_closing and node_id != self._runtime.node_id
+            else ""
+        )
 
 
 def unknown_agent(registry: Registry, agent_id: int) -> UnknownAgent:
     why = registry.table.why_missing()
     reason = f": {why}" if why else ""
-    return UnknownAgent(f"agent {agent_id!r} was not found on any known node{reason}")
+    return UnknownAgent(f"{registry.agent_names.of(agent_id)} was not found on any known node{reason}")
 
 
 def not_ready(waited_s: float, reason: str) -> RequestTimeout:

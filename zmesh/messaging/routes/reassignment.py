@@ -198,7 +198,7 @@ class Reassigner:
         runs = self._take_movable(outbox, returned, numbers)
         for run in runs:
             self._move(run, is_recalled=returned.reason is ReturnReason.RECALLED)
-        cause, detail = loss_of(returned, outbox.origin.node_id)
+        cause, detail = loss_of(returned, outbox.origin.node_id, self._runtime.agent_names)
         lost = list(_gaps(numbers, runs))
         for gap in lost:
             self._delivery_status.receive_outcome(outbox, OutcomeReport(gap.start, cause, detail, len(gap)))

@@ -316,9 +316,11 @@ class Requester:
             if isinstance(outbox, Link):
                 await self.requests.unless_dead(outbox, outbox.flush_control_messages(), timeout_s)
         except PeerLost:
-            raise UnknownAgent(f"the node of agent {to} was lost before the request was sent") from None
+            raise UnknownAgent(
+                f"the node of {self.runtime.agent_names.of(to)} was lost before the request was sent"
+            ) from None
         except TimeoutError:
-            raise not_ready(timeout_s, f"the node of agent {to} is not responding") from None
+            raise not_ready(timeout_s, f"the node of {self.runtime.agent_names.of(to)} is not responding") from None
         return self.requests.clock() - began
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
@@ -377,7 +379,9 @@ class Requester:
         """Raise ``UnknownAgent`` if a request that has waited for room should now go to another agent."""
         if self.router.should_move(route):
             route.outbox.pass_turn(route.to_agent)
-            raise UnknownAgent(f"agent {route.to_agent} began to stop before the request was sent")
+            raise UnknownAgent(
+                f"{self.runtime.agent_names.of(route.to_agent)} began to stop before the request was sent"
+            )
 
     async def traced(self, to: int | Capability, data: bytes, answer: Awaitable[AgentMessage]) -> AgentMessage:
         """Await the reply to a request inside a tracing span."""

@@ -388,7 +388,7 @@ class Stream:
         progress = f"items received: {self._items_received}"
         if isinstance(error, HandlerFailed) and error.error_type == NOT_RESUMABLE:
             return PeerLost(
-                f"the stream's node was lost, and agent {self._agent_id} cannot resume it: "
+                f"the stream's node was lost, and {self._runtime.agent_names.of(self._agent_id)} cannot resume it: "
                 f"{error.error_text}; {progress}"
             )
         if isinstance(error, PeerLost):

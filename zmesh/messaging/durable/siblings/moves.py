@@ -303,7 +303,8 @@ class InboxMoves:
             try:
                 await self._poll(fetch, missing, machine, timeout_s)
             except JournalError as error:
-                reason = f"cannot store the durable messages that agent {agent_id} has on another node: {error}"
+                name = self._runtime.agent_names.of(agent_id)
+                reason = f"cannot store the durable messages that {name} has on another node: {error}"
                 self._runtime.incidents.report(IncidentKind.JOURNAL_FAILED, source="moved messages", reason=reason)
                 await asyncio.sleep(OFFER_S)
             if self._runtime.clock() >= fetch.ends_at:
@@ -401,8 +402,8 @@ class InboxMoves:
     def _report_timeout(self, agent_id: int, names: Iterable[str], advice: str) -> None:
         for name in names:
             reason = (
-                f"node {name} may have earlier durable messages for agent {agent_id}, but has not handed them over, "
-                f"so the agent gets newer ones first: {advice}"
+                f"node {name} may have earlier durable messages for {self._runtime.agent_names.of(agent_id)}, but has "
+                f"not handed them over, so the agent gets newer ones first: {advice}"
             )
             self._runtime.incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 

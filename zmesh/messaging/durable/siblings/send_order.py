@@ -229,7 +229,7 @@ class SendOrder:
         to_agent, _ = sequence
         for name in wait.blockers:
             reason = (
-                f"node {name} may have earlier durable messages for agent {to_agent}, but has not sent them, so the "
-                f"agent gets newer ones first: {advice}"
+                f"node {name} may have earlier durable messages for {self._runtime.agent_names.of(to_agent)}, but has "
+                f"not sent them, so the agent gets newer ones first: {advice}"
             )
             self._runtime.incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)

@@ -382,7 +382,8 @@ class SlowConsumers:
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
         """Record that a skipped agent has missed ``count`` messages, starting at sequence number ``first``."""
-        detail = f"agent {agent_id} is a slow consumer: its mailbox was still full of earlier messages"
+        name = self._runtime.agent_names.of(agent_id)
+        detail = f"{name} is a slow consumer: its mailbox was still full of earlier messages"
         self._runtime.losses.record(
             LossCause.TOPIC_GAP,
             origin.id_prefix,
@@ -445,7 +446,7 @@ class SlowConsumers:
         mailbox = self._mailboxes.get(agent_id)
         if mailbox is not None and mailbox.subscriber:
             return mailbox.subscriber
-        return f"agent {agent_id}"
+        return self._runtime.agent_names.of(agent_id)
 
     def describe_slowest(self, agent_ids: list[int]) -> str:
         """Name the agent with the largest backlog among those that publishers wait for. Returns "" if there is none."""
@@ -474,7 +475,7 @@ class SlowConsumers:
         consumer = self._consumers.pop(agent_id, None)
         if consumer is not None:
             self.holding.pop(consumer, None)
-            self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {agent_id}")
+            self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=self._runtime.agent_names.of(agent_id))
 
     # -- the periodic check --------------------------------------------------------------------------------------------
 
@@ -512,7 +513,9 @@ class SlowConsumers:
         if stalled_sources:
             self._handle_stall(consumer, stalled_sources, now)
         elif not consumer.held_bytes or self._has_worked_recently(consumer, now):
-            self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
+            self._runtime.incidents.end(
+                IncidentKind.LAGGING_AGENT, source=self._runtime.agent_names.of(consumer.agent_id)
+            )
 
     def _is_excused(self, source: GroupSource, credit: ConsumerCredit, now: float) -> bool:
         """Whether a source keeps waiting for a stalled agent, because that holds back no other subscriber."""
@@ -531,7 +534,9 @@ class SlowConsumers:
         """Report the agent, and let its publishers continue if possible."""
         first_source, _ = stalled_sources[0]
         reason = self._explain(consumer, first_source.origin.group, now)
-        self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
+        self._runtime.incidents.begin(
+            IncidentKind.LAGGING_AGENT, source=self._runtime.agent_names.of(consumer.agent_id), reason=reason
+        )
         stalled_sources = [pair for pair in stalled_sources if not consumer.blocks(pair[0].origin.group)]
         if any(self.may_skip(consumer, source, credit.topic) for source, credit in stalled_sources):
             self._begin_skipping(consumer)
