@@ -210,7 +210,8 @@ def _error_response(scope: Scope, error: NetworkError) -> Response:
         headers["WWW-Authenticate"] = "Bearer"
     if isinstance(error, Overloaded):
         headers["Retry-After"] = str(error.retry_s)
-    return JSONResponse(msgspec.to_builtins(problem_of(error)), status, headers)
+    problem = problem_of(error, scope["state"].get("caller"))
+    return JSONResponse(msgspec.to_builtins(problem), status, headers)
 
 
 async def _handle_error(request: Request, error: Exception) -> Response:

@@ -22,6 +22,8 @@ from contextvars import ContextVar
 from math import ceil, inf
 from typing import Final, TypeVar
 
+from zmesh.base.process.tracebacks import set_remote_traceback
+from zmesh.messaging.protocol.frames import failure_traceback
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.model import AgentMessage
@@ -544,6 +546,8 @@ def _error_from_reply(reply: ReceivedMessage, names: AgentNames) -> NetworkError
         failure.args = (f"{names.of(reply.from_agent)} raised {failure.error_type}: {error_text}".removesuffix(": "),)
     if is_expected:
         failure.details = failure_details(reply.payload)
+    else:
+        set_remote_traceback(failure, failure_traceback(reply.payload))
     return failure
 
 

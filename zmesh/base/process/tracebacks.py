@@ -24,6 +24,19 @@ _FRAMEWORK_FILES: Final = (
     "/bin/zmesh-node",
     "zmesh-node.exe",
 )
+# An error that another node's handler has raised has that handler's traceback under this attribute. The underscores
+# keep it out of the attributes that are sent with an error which a function declares in ``raises``.
+_REMOTE_TRACEBACK: Final = "__zmesh_remote_traceback__"
+
+
+def set_remote_traceback(error: BaseException, text: str) -> None:
+    if text:
+        vars(error)[_REMOTE_TRACEBACK] = text
+
+
+def remote_traceback(error: BaseException) -> str:
+    """The traceback of the remote handler that has failed, or "". It shows source code, so it is for administrators."""
+    return str(vars(error).get(_REMOTE_TRACEBACK, ""))
 
 
 def is_standard_file(path: str) -> bool:

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zmesh.base.process.tracebacks import remote_traceback, set_remote_traceback
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import ACTOR_KEY
 from zmesh.base.process.loop import finished
@@ -439,7 +440,9 @@ class ActorHost:
             return self._maybe_applied(call, failure)
         # A reply names the exception's class, so create a class with the original name.
         kind: type[Exception] = type(failure.error_type, (HandledElsewhere,), {})
-        return kind(failure.error_text)
+        relayed = kind(failure.error_text)
+        set_remote_traceback(relayed, remote_traceback(failure))
+        return relayed
 
 
 def _for_caller(kind: type[NetworkError], text: str) -> ExpectedError:

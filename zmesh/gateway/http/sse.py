@@ -210,7 +210,7 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
                 source.advance()
     except NetworkError as error:
         caller.record_refusal(error)
-        yield "error", problem_of(error)
+        yield "error", problem_of(error, caller)
     finally:
         stop_listening()
     # Release the source before the caller sees the end of the response.

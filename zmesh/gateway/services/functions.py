@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 import zmesh
+from zmesh.base.process.tracebacks import remote_traceback
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
 from zmesh.errors import (
     HandlerFailed,
@@ -284,10 +285,12 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     path: str | None = None
     # This names the class of the exception that a function or a handler has raised, or is "StoreFull".
     error_type: str | None = None
+    # Over HTTP, a token with ``administer`` gets the traceback of a function or handler that has failed.
+    traceback: str | None = None
 
 
-def problem_of(error: NetworkError) -> Problem:
-    """An error as clients get it."""
+def problem_of(error: NetworkError, rights: ClientRights | None = None) -> Problem:
+    """An error as clients get it. It has a traceback only if ``rights`` are those of an administrator."""
     if isinstance(error, InvalidArguments):
         return Problem("InvalidArguments", str(error), path=error.path)
     if isinstance(error, StoreFull):
@@ -296,7 +299,10 @@ def problem_of(error: NetworkError) -> Problem:
         return Problem(api_name_of(error), str(error))
     if error.is_expected:
         return Problem("ExpectedError", f"{error.error_type}: {error.error_text}", error_type=error.error_type)
-    return Problem("HandlerFailed", str(error), error_type=error.error_type)
+    traceback = None
+    if rights is not None and rights.may("administer", "the mesh"):
+        traceback = remote_traceback(error) or None
+    return Problem("HandlerFailed", str(error), error_type=error.error_type, traceback=traceback)
 
 
 # -- calls -------------------------------------------------------------------------------------------------------------

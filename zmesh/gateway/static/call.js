@@ -1,7 +1,7 @@
 // The form that calls a function or starts its job, and the outcome of the call.
 
 import { runOnce } from "./actions.js";
-import { $, element, isText, shortened, valueInWords, write } from "./elements.js";
+import { $, element, isText, shortened, tracebackOf, valueInWords, write } from "./elements.js";
 import { fieldsOf, linked, markField, objectOf } from "./fields.js";
 import { call, events } from "./gateway.js";
 import { jobHref } from "./routes.js";
@@ -87,6 +87,7 @@ export class CallForm {
   #explain(error, outcome) {
     if (markField(this.#fields, error)) $("outcome").replaceChildren();
     else outcome.end(error.problem?.error === "InvalidArguments" ? "Refused" : "Failed", error.message);
+    $("outcome").append(tracebackOf(error));
   }
 
   #setRunning(running) {

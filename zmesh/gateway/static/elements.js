@@ -105,3 +105,9 @@ export function writeFacts(list, facts) {
     },
   );
 }
+
+/** The traceback of a failed call, which the gateway sends only to an administrator. */
+export function tracebackOf({ problem }) {
+  const attributes = { class: "traceback", tabindex: 0, "aria-label": "Traceback" };
+  return problem?.traceback ? element("pre", attributes, problem.traceback) : "";
+}

@@ -48,7 +48,7 @@ async function sendMessage(operation, show) {
     });
     $("answer").replaceChildren(...(await show(answer, Math.max(1, performance.now() - began))));
   } catch (error) {
-    $("answer").replaceChildren(element("p", { class: "bad" }, error.message));
+    $("answer").replaceChildren(element("p", { class: "bad" }, error.message), tracebackOf(error));
   }
 }
 

@@ -27,6 +27,8 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zmesh.base.process.tracebacks import remote_traceback
+from zmesh.security.policy.rules import Act
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
@@ -512,12 +514,12 @@ class ResponseSender:
             self.answer(outbox, message, b"")
 
     def failure(
-        self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str, details: bytes = b""
+        self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str, details: bytes = b"", *, traceback: str = ""
     ) -> None:
         """Notify a requester that its request has failed, and why."""
         if outbox.closed is None:
             route = answer_route(outbox, Kind.FAILURE, message.from_agent, self._agent_id)
-            payload = encode_failure(error_type, error_text, details)
+            payload = encode_failure(error_type, error_text, details, traceback)
             outbox.append_reply(route, message._number, payload, message.priority)
 
     def _route(self, outbox: Outbox, to_agent: int, encoding: Encoding) -> Route:
@@ -678,6 +680,7 @@ class FailureReporter:
         self._statistics = runtime.statistics
         self._losses = runtime.losses
         self._tracing = runtime.tracing
+        self._access = runtime.access
         self.agent_names = runtime.agent_names
         # If the agent is closed, the events from this ``Batch.position`` on are dropped without a warning.
         self.unsubscribed_at = 0 if handler is None else inf
@@ -710,9 +713,20 @@ class FailureReporter:
         else:
             logger.error("%s raised an exception (%s)", handler_name(self._handler), described, exc_info=error)
         if batch.reply_to is not None:
-            self._answers.failure(batch.reply_to, message, *describe_error(error))
+            traceback = "" if batch.is_durable else self._traceback_for(message, error)
+            self._answers.failure(batch.reply_to, message, *describe_error(error), traceback=traceback)
         elif not batch.is_durable:
             self._record_loss(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
+
+    def _traceback_for(self, request: ReceivedMessage, error: BaseException) -> str:
+        """The traceback that a requester gets. It shows source code, so its node must be allowed to administer."""
+        if not self._access.may_on_some_target(request.sender_node or "", Act.ADMINISTER):
+            return ""
+        if isinstance(error, HandledElsewhere):
+            return remote_traceback(error)
+        from zmesh.base.interpreter.stacks import format_traceback
+
+        return format_traceback(error)
 
     def report_cancellation(self, batch: Batch, message: ReceivedMessage, call: RunningHandler) -> None:
         """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.

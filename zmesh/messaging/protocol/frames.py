@@ -682,13 +682,20 @@ class _DetailedFailure(_Failure):
     details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]
 
 
+class _TracedFailure(_DetailedFailure):
+    # Only a node that may administer the mesh gets the handler's traceback.
+    traceback: Annotated[str, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)] = ""
+
+
 _failure_decoder = LateDecoder(_Failure)
-_details_decoder = LateDecoder(_DetailedFailure)
+_details_decoder = LateDecoder(_TracedFailure)
 
 
-def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
+def encode_failure(error_type: str, error_text: str, details: bytes = b"", traceback: str = "") -> bytes:
     """Encode the payload of a FAILURE record. The text is truncated to 4,096 characters."""
     texts = encodable(error_type[:200]), encodable(error_text[:4096])
+    if traceback:
+        return encode(_TracedFailure(*texts, details, traceback))
     return encode(_DetailedFailure(*texts, details) if details else _Failure(*texts))
 
 
@@ -698,6 +705,14 @@ def failure_details(payload: bytes) -> bytes:
         return _details_decoder.decode(payload).details
     except msgspec.MsgspecError, ValueError, RecursionError:
         return b""
+
+
+def failure_traceback(payload: bytes) -> str:
+    """Return the ``traceback`` field of a FAILURE payload, or "" if there is none."""
+    try:
+        return _details_decoder.decode(payload).traceback
+    except msgspec.MsgspecError, ValueError, RecursionError:
+        return ""
 
 
 def encodable(text: str) -> str:
