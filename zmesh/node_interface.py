@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
+from zmesh.base.agent_names import CALLER_NAME
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import caller_ids
 from zmesh.messaging.agent import Agent
@@ -90,7 +91,7 @@ class NodeReference:
                 health=None,
                 weight=1,
                 random_ids=ids,
-                name="the program",
+                name=CALLER_NAME,
             )
             self.clock = node.plane.runtime.clock
         if server is not None:

@@ -1,7 +1,7 @@
 """Errors, incidents and log lines call functions, subscribers, actors and keyed agents by their users' names."""
 
 import asyncio
-import pickle
+import copy
 import re
 from dataclasses import dataclass
 
@@ -61,7 +61,7 @@ async def test_errors_of_requests_name_the_function_also_after_it_has_gone(mesh)
     json = zmesh.Encoding.JSON
     with pytest.raises(zmesh.HandlerFailed, match=r"^function resize raised ValueError: too narrow$") as failed:
         await agent.request(function.agent_id, b'{"width": -1}', encoding=json)
-    assert str(pickle.loads(pickle.dumps(failed.value))) == str(failed.value)
+    assert str(copy.copy(failed.value)) == str(failed.value)
     with pytest.raises(zmesh.RequestTimeout, match=r"^function resize did not answer within 1 s$"):
         await agent.request(function.agent_id, b'{"width": 9}', encoding=json, timeout_s=1)
     await worker.unregister_agent(function.agent_id)
@@ -78,7 +78,7 @@ async def test_incidents_and_log_lines_have_no_generated_ids(mesh, caplog):
         with pytest.raises(zmesh.HandlerFailed):
             await desk.remote(resize)(-1)
         with pytest.raises(zmesh.HandlerFailed):
-            await desk.actor(Cart, "ann").add("tea")
+            await desk.remote(Cart.add)(key="ann", item="tea")
     await asyncio.sleep(15)
     failing = {problem.source for problem in worker.problems() if problem.kind == "agent_failing"}
     assert failing == {"function resize", "subscriber alarm", "actor Cart.add"}

@@ -588,13 +588,22 @@ def _letter_reports(letters: Sequence[DeadLetter]) -> list[Report]:
     return list(table_reports("dead_letter", letters, _letter_row, _letter_fields)) or NO_LETTERS
 
 
+def _sender_of(letter: DeadLetter) -> str:
+    """An event's sender is given by its node alone, because the agent that publishes for a program has no known id."""
+    node = letter.from_node or "this node"
+    return node if letter.message.group else f"agent {letter.from_agent} on {node}"
+
+
 def _letter_row(letter: DeadLetter) -> list[str]:
+    from zmesh.messaging.durable.locator import describe_address
+
+    receiver = describe_address(letter.to_agent, letter.message.target, letter.message.group)
     return [
         str(letter.letter),
         clock_time(letter.failed_ms),
         f"message {payload_text(letter.message_id.encode())}",
-        f"to agent {letter.to_agent}",
-        f"from agent {letter.from_agent} on {letter.from_node or 'this node'}",
+        f"to {payload_text(receiver.encode())}",
+        f"from {_sender_of(letter)}",
         f"{letter.payload_bytes:,} bytes",
         f"{letter.attempts} attempts",
         payload_text(letter.error.encode()),

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 
     from zmesh import Explanation
     from zmesh.frontend.topics import TopicSummary
+    from zmesh.security.keystore import Keystore
 
 
 # -- sending to an agent -----------------------------------------------------------------------------------------------
@@ -631,30 +632,31 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
 
     Raises ``UsageError``, ``JournalError``.
     """
-    from zmesh.messaging.explain import why_in_journal
+    from zmesh.messaging.explain import conclude, why_in_journal
 
+    keystore = keystore_of(settings.network_config())
     accounts = []
-    for name, path in _journals_of_stopped_nodes(settings, node).items():
-        account = why_in_journal(path, name, message_id)
-        if account is not None:
-            accounts.append(account)
+    for name, path in _journals_to_search(keystore, node).items():
+        # This keeps the node from starting. A revival is ended only if the user has asked for this very node.
+        with keystore.node_store.borrowed(name, recalls=name == node) as is_borrowed:
+            if is_borrowed:
+                accounts += why_in_journal(path, name, message_id)
+            elif name == node:
+                raise JournalError(f"the journal of {node!r} is in use: omit --node to query it over the mesh")
     if not accounts:
         if node is None:
             return None
         detail = "the message is not in this node's journal, or has been removed from it"
         accounts.append(zmesh.NodeAccount(node_id=node, state="unknown", detail=detail))
-    first = accounts[0]
-    found = zmesh.Explanation(message_id=message_id, state=first.state, cause=first.cause, accounts=tuple(accounts))
-    return [_why_report(found)]
+    return [_why_report(conclude(message_id, accounts))]
 
 
-def _journals_of_stopped_nodes(settings: ClientSettings, node: str | None) -> dict[str, Path]:
-    """The journals to search, by node: that of ``node``, or else those of all stopped nodes of this machine."""
-    keystore = keystore_of(settings.network_config())
+def _journals_to_search(keystore: Keystore, node: str | None) -> dict[str, Path]:
+    """The journal of ``node``, or else all journals, by node. A running node searches them itself, with the mesh."""
     journals = keystore.journals()
     running = [each.node_id for each in keystore.running()]
     if node is None:
-        return {name: path for name, path in journals.items() if name not in running}
+        return {} if running else journals
     if node in running:
         raise UsageError(f"the node {node!r} is running: omit --node to query it over the mesh")
     if node not in journals:

@@ -250,7 +250,7 @@ def partition_line(status: MeshStatus) -> str:
 
 def message_report(message: AgentMessage, agent_names: AgentNames) -> Report:
     """A message to the node's own agent."""
-    sender = f"{agent_names.of(message.from_agent)} on {message.sender_node or 'this node'}"
+    sender = f"{agent_names.of_sender(message)} on {message.sender_node or 'this node'}"
     fields = {
         "from_agent": message.from_agent,
         "from_node": message.sender_node,

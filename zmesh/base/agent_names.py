@@ -10,12 +10,14 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from zmesh.base.bounded import BoundedTable
-from zmesh.base.model import clean
+from zmesh.base.model import AgentMessage, caller_ids, clean
 
 # This leaves room in a record's label for the number that tells namesakes apart.
 MAX_NAME_CHARS: Final = 200
 # Errors often concern an agent that has just gone, so the names of this many removed agents are remembered.
 MAX_FORMER_NAMES: Final = 1024
+# The agent that sends a program's calls and events has this name.
+CALLER_NAME: Final = "the program"
 
 
 class NamedAgent(Protocol):
@@ -44,6 +46,12 @@ class AgentNames:
         if agent_id is None:
             return "an agent"
         return clean(self._listed.get(agent_id) or self._former.get(agent_id) or f"agent {agent_id}")
+
+    def of_sender(self, message: AgentMessage) -> str:
+        """Name a message's sender. A program's first call can arrive before its agent is listed."""
+        if message.from_agent in caller_ids(message.sender_node or ""):
+            return CALLER_NAME
+        return self.of(message.from_agent)
 
     def is_named(self, agent_id: int) -> bool:
         return agent_id in self._listed or agent_id in self._former

@@ -1,13 +1,14 @@
 """Implements ``AgentNetwork.why``, which finds out what has happened to a message.
 
 A message's id usually names the nodes of its sender and receiver. Each of them is asked for its *account*: what it
-knows about the message. The most conclusive account decides the state in the resulting ``Explanation``.
+knows about the message. For any other id, all nodes are asked, and one node of each home directory also searches the
+journals of the stopped nodes there. The most conclusive account decides the state in the resulting ``Explanation``.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum, auto
 from functools import partial
 from pathlib import Path
@@ -16,21 +17,29 @@ from typing import Final
 import msgspec
 
 from zmesh.base.limits import MESSAGE_ID_BYTES
-from zmesh.base.model import MessageState, NodeStatus
+from zmesh.base.model import MessageState, NodeStatus, is_worker_node
 from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.durable.stopped_node import report_from_journal
+from zmesh.messaging.durable.stored_reports import search_file
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
-from zmesh.messaging.links.status_reports import UNKNOWN, parse_message_id
-from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageReport
+from zmesh.messaging.links.status_reports import MOVED, UNKNOWN, parse_message_id
+from zmesh.messaging.protocol.control_codec import (
+    AskMessageReport,
+    AskStoppedNodes,
+    JournalReport,
+    MessageReport,
+    StoppedNodesReport,
+)
 from zmesh.messaging.protocol.loss_log import ADVICE, LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
 
 # Each node has this long to answer.
 ANSWER_S: Final = 5.0
+_ANSWERING: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 
 
 @exported_from("zmesh")
@@ -81,53 +90,101 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         return "; ".join(parts)
 
 
-async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id: object) -> Explanation:
+async def explain(
+    plane: DataPlane,
+    registry: Registry,
+    rpc: NodeRpc,
+    search_own_home: Callable[[str], Awaitable[list[JournalReport]]],
+    message_id: object,
+) -> Explanation:
     """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
     if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
         raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
-    accounts = [_account_of(plane.runtime.node_id, await plane.message_reports.find(message_id))]
-    others = _nodes_to_ask(plane.runtime.node_id, registry, message_id)
-    accounts += await query_each(
-        partial(_ask_node, plane, rpc, message_id=message_id),
-        others,
-        plane.runtime.with_min_wait(ANSWER_S),
-        lambda name: NodeAccount(node_id=name, state=UNKNOWN, detail=NOT_ASKED),
-    )
-    return _conclude(message_id, accounts)
-
-
-def _nodes_to_ask(own_node_id: str, registry: Registry, message_id: str) -> list[str]:
-    """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
-    present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
-    peers = [node for node in present if node.node_id != own_node_id]
+    own = plane.runtime.node_id
+    inquiry = _Inquiry(rpc, message_id, plane.runtime.with_min_wait(ANSWER_S))
+    accounts = [_account_of(own, await plane.message_reports.find(message_id))]
+    peers = [node for node in registry.nodes() if node.status in _ANSWERING and node.node_id != own]
     id_parts = parse_message_id(message_id)
-    if id_parts is None or id_parts.receiver not in registry.names():
-        # The message was probably published to a group. Clients store nothing for other nodes, and most leave soon.
-        return [node.node_id for node in peers if not node.is_client]
-    return [node.node_id for node in peers if node.node_id in (id_parts.sender, id_parts.receiver)]
+
+    # Clients store nothing for other nodes, and most leave soon, so they are asked last.
+    first = [node.node_id for node in peers if not node.is_client]
+    if id_parts is not None:
+        named = [node.node_id for node in peers if node.node_id in (id_parts.sender, id_parts.receiver)]
+        # Without a running receiver, the message was published to a group, or may have moved.
+        first = named if id_parts.receiver in (own, *named) else list(dict.fromkeys(first + named))
+    accounts += await inquiry.ask_nodes(first)
+
+    # Only a durable message can be in a journal, and its ids never name nodes.
+    if id_parts is None:
+        accounts += map(_account_of_stopped, await search_own_home(message_id))
+        accounts += await inquiry.ask_for_stopped_nodes(_one_node_per_home(own, registry, first))
+
+    # A message to a capability keeps its id when it moves to another node.
+    has_moved = any(account.detail == MOVED for account in accounts)
+    is_unknown = all(account.state == UNKNOWN for account in accounts)
+    if has_moved or is_unknown:
+        asked = set(first)
+        accounts += await inquiry.ask_nodes([node.node_id for node in peers if node.node_id not in asked])
+    return conclude(message_id, list(dict.fromkeys(accounts)))
 
 
-async def _ask_node(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:
-    wait_s = plane.runtime.with_min_wait(ANSWER_S)
-    try:
-        async with asyncio.timeout(wait_s):
-            report = await rpc.call(node_id, partial(AskMessageReport, message_id=message_id), MessageReport)
-            return _account_of(node_id, report)
-    except TimeoutError:
-        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
-    except NetworkError as error:
-        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be queried: {error}")
+def _one_node_per_home(own: str, registry: Registry, node_ids: list[str]) -> list[str]:
+    """Choose a node for each other home directory. Workers come last, because a user's code may block them."""
+    chosen: dict[tuple[str, bytes | str], str] = {}
+    for node_id in (own, *sorted(node_ids, key=is_worker_node)):
+        if node_id in registry.table.nodes:
+            record = registry.table.nodes[node_id].record
+            chosen.setdefault((record.machine, record.place or machine_of(node_id)), node_id)
+    return [node_id for node_id in chosen.values() if node_id != own]
 
 
-def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | None:
-    """The account of a durable message in the journal of a stopped node; None if it has none. Blocks on the disk.
+class _Inquiry:
+    """Asks other nodes about one message. A node that does not answer gets an account that says so."""
 
-    Raises ``JournalError``, also while the node runs: then use ``AgentNetwork.why``.
-    """
-    if parse_message_id(message_id) is not None:
-        return None  # The id is that of an ordinary message.
-    report = report_from_journal(path, message_id)
-    return None if report is None else _account_of(node_id, report)
+    def __init__(self, rpc: NodeRpc, message_id: str, wait_s: float) -> None:
+        self._rpc = rpc
+        self._message_id = message_id
+        self._wait_s = wait_s
+
+    async def ask_nodes(self, node_ids: list[str]) -> list[NodeAccount]:
+        return await self._ask_each(self._ask_node, node_ids)
+
+    async def ask_for_stopped_nodes(self, node_ids: list[str]) -> list[NodeAccount]:
+        return await self._ask_each(self._ask_for_stopped, node_ids)
+
+    async def _ask_node(self, node_id: str) -> list[NodeAccount]:
+        report = await self._rpc.call(node_id, partial(AskMessageReport, message_id=self._message_id), MessageReport)
+        return [_account_of(node_id, report)]
+
+    async def _ask_for_stopped(self, node_id: str) -> list[NodeAccount]:
+        answer = await self._rpc.call(
+            node_id, partial(AskStoppedNodes, message_id=self._message_id), StoppedNodesReport
+        )
+        return list(map(_account_of_stopped, answer.reports))
+
+    async def _ask_each(
+        self, ask: Callable[[str], Awaitable[list[NodeAccount]]], node_ids: list[str]
+    ) -> list[NodeAccount]:
+        async def ask_in_time(node_id: str) -> list[NodeAccount]:
+            try:
+                async with asyncio.timeout(self._wait_s):
+                    return await ask(node_id)
+            except TimeoutError:
+                return _no_account(node_id, f"did not answer within {self._wait_s:g} s")
+            except NetworkError as error:
+                return _no_account(node_id, f"could not be queried: {error}")
+
+        answers = await query_each(ask_in_time, node_ids, self._wait_s, partial(_no_account, reason=NOT_ASKED))
+        return [account for accounts in answers for account in accounts]
+
+
+def why_in_journal(path: Path, node_id: str, message_id: str) -> list[NodeAccount]:
+    """The accounts of a message in the journal of a node that is not running. Blocks. Raises ``JournalError``."""
+    return [_account_of_stopped(JournalReport.of(node_id, report)) for report in search_file(path, message_id)]
+
+
+def _no_account(node_id: str, reason: str) -> list[NodeAccount]:
+    return [NodeAccount(node_id=node_id, state=UNKNOWN, detail=reason)]
 
 
 def _account_of(node_id: str, report: MessageReport) -> NodeAccount:
@@ -141,10 +198,18 @@ def _account_of(node_id: str, report: MessageReport) -> NodeAccount:
     )
 
 
+def _account_of_stopped(report: JournalReport) -> NodeAccount:
+    detail = f"{report.detail}; this node's program is not running"
+    return NodeAccount(
+        node_id=report.node_id, state=report.state, cause=report.cause, when_ms=report.when_ms, detail=detail
+    )
+
+
 class _Conclusiveness(IntEnum):
     """How much an account tells about a message, from least to most."""
 
     UNKNOWN = auto()
+    MOVED = auto()
     OTHER_STATE = auto()
     PEER_LOST = auto()  # The sender does not know what happened to the message, but the receiver may.
     DELIVERED = auto()
@@ -166,10 +231,12 @@ def _conclusiveness_of(account: NodeAccount) -> _Conclusiveness:
         return _Conclusiveness.DEAD_LETTER
     if account.cause == LossCause.PEER_LOST:
         return _Conclusiveness.PEER_LOST
+    if account.detail == MOVED:
+        return _Conclusiveness.MOVED
     return _CONCLUSIVENESS_OF_STATE.get(account.state, _Conclusiveness.OTHER_STATE)
 
 
-def _conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
+def conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
     """Combine the nodes' accounts. The most conclusive one decides the state."""
     best = max(accounts, key=_conclusiveness_of)
     known = [account for account in accounts if account.state != UNKNOWN] or accounts

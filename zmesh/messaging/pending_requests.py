@@ -22,12 +22,11 @@ from contextvars import ContextVar
 from math import ceil, inf
 from typing import Final, TypeVar
 
-from zmesh.base.process.tracebacks import set_remote_traceback
-from zmesh.messaging.protocol.frames import failure_traceback
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.timers import TimerGroup, Timers
+from zmesh.base.process.tracebacks import set_remote_traceback
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import (
@@ -54,6 +53,7 @@ from zmesh.messaging.protocol.frames import (
     encode_credit,
     encode_watch,
     failure_details,
+    failure_traceback,
 )
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink

@@ -14,7 +14,8 @@ import pytest
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.messaging.durable.intake import PendingBatch, PendingBatches
-from zmesh.messaging.durable.stopped_node import StoredDeadLetters, report_from_journal
+from zmesh.messaging.durable.stopped_node import StoredDeadLetters
+from zmesh.messaging.durable.stored_reports import search_file
 from zmesh.messaging.protocol.durable.codec import DurableBatch, DurableSpan
 
 ONE, OTHER = b"one journal's id", b"the other one's."
@@ -131,7 +132,7 @@ async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_b
         assert (journal.purge([]), journal.purge([third.letter]), journal.all()) == (0, 1, [fourth])
         assert journal.waiting() == {8: 1, 9: 3, 10: 1}
         assert (journal.purge_waiting(9), journal.waiting()) == (3, {8: 1, 10: 1})
-    reports = [report_from_journal(path, receipt.message_id) for receipt in sent[:5]]
-    assert [report and report.state.value for report in reports] == ["delivered", None, None, "failed", "queued"]
+    reports = [search_file(path, receipt.message_id) for receipt in sent[:5]]
+    assert [[each.state for each in found] for found in reports] == [["delivered"], [], [], ["failed"], ["queued"]]
     with StoredDeadLetters(path) as journal:
         assert (journal.purge(), journal.purge_waiting(), journal.all(), journal.waiting()) == (1, 2, [], {})

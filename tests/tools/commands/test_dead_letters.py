@@ -515,3 +515,7 @@ def test_a_node_that_does_not_exist_or_has_nothing_is_reported(filled: Path) -> 
         assert b"the node 'desk' is running: omit --node" in ended.stderr
         text = run_here("zmesh", "why", message_id, home=filled).stdout.decode()
         assert text.startswith("failed: dead letter\n  node desk")
+    with node_here(filled, "--name", "other"):
+        text = run_here("zmesh", "why", message_id, home=filled).stdout.decode()
+        assert text.startswith("failed: dead letter\n  node desk")
+        assert "is not running" in text

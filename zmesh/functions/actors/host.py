@@ -22,10 +22,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zmesh.base.process.tracebacks import remote_traceback, set_remote_traceback
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import ACTOR_KEY
 from zmesh.base.process.loop import finished
+from zmesh.base.process.tracebacks import remote_traceback, set_remote_traceback
 from zmesh.coordinator.coordination import start_router, stop_router
 from zmesh.coordinator.keyed.client import MAX_KEY_BYTES
 from zmesh.coordinator.keyed.router import KeyRouter

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 import zmesh
-from zmesh.base.process.tracebacks import remote_traceback
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
+from zmesh.base.process.tracebacks import remote_traceback
 from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,

@@ -1,7 +1,7 @@
 // The smaller views: raw requests, shared state, leaders, incidents and the audit log.
 
 import { runOnce } from "./actions.js";
-import { $, element, indented, reconcile, write } from "./elements.js";
+import { $, element, indented, reconcile, tracebackOf, write } from "./elements.js";
 import { call, read } from "./gateway.js";
 import { agentLink, oneLine } from "./mesh.js";
 import { nodeLink } from "./nodes.js";
@@ -23,8 +23,11 @@ import {
 
 // -- requests -------------------------------------------------------------------------------------------------------
 
+let agentNames = new Map(); // by id, as of the last snapshot
+
 export const requestForm = {
   update({ agents }) {
+    agentNames = new Map(agents.map(({ info }) => [String(info.agent_id), info.name]));
     const names = [...new Set(agents.flatMap(({ info }) => info.capabilities))].sort();
     reconcile(
       $("destinations"),
@@ -53,11 +56,9 @@ async function sendMessage(operation, show) {
 }
 
 async function showAnswer(answer, took) {
-  const head = element(
-    "p",
-    { class: "note" },
-    `Agent ${answer.headers.get("Zmesh-Agent")} replied in ${milliseconds(took)}.`,
-  );
+  const id = answer.headers.get("Zmesh-Agent");
+  const responder = agentNames.get(id) ? `The ${agentNames.get(id)}` : `Agent ${id}`;
+  const head = element("p", { class: "note" }, `${responder} replied in ${milliseconds(took)}.`);
   const type = answer.headers.get("Content-Type");
   if (type === "application/octet-stream") {
     return [head, element("p", {}, `${plural((await answer.arrayBuffer()).byteLength, "byte")} of binary data.`)];

@@ -1,8 +1,5 @@
 """Reads and changes the journal of a node that is not running.
 
-The functions at the end of this module describe the state of a stored message. ``service.py`` uses them too, because
-the descriptions are the same for a running node.
-
 A *dead letter* is a durable message that was set aside, usually because its handler kept failing. A ``StoredSpan`` is
 one row of the journal, with a run of consecutive messages.
 """
@@ -16,20 +13,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from zmesh.base.model import MessageState, message_sources
+from zmesh.base.model import message_sources
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, UsageError
-from zmesh.messaging.durable.given_ids import stored_durable_ids
 from zmesh.messaging.durable.locator import HELD, describe_address, waiting_id
 from zmesh.messaging.durable.outbox.sender import new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
-from zmesh.messaging.durable.storage.message_table import MessageJournal
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import MESSAGES_FILE, DeadLetter, InboxTable, OutboxTable
-from zmesh.messaging.links.status_reports import report_with
-from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, MessageReport
-from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import check_agent_id, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 
@@ -171,59 +163,8 @@ class StoredDeadLetters:
         self.close()
 
 
-def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
-    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError`` if the node is running."""
-    if not path.exists():
-        raise JournalError(f"no journal at {path}")
-    journal = Journal(path, MESSAGES_FILE)
-    try:
-        for durable_id in (message_id, *journal.run(partial(stored_durable_ids, message_id))):
-            report = _report_by_durable_id(journal, durable_id)
-            if report is not None:
-                return report
-        return None
-    finally:
-        journal.close()
-
-
-def _report_by_durable_id(journal: MessageJournal, durable_id: str) -> MessageReport | None:
-    if any(durable_id in span.ids() for span in OutboxTable(journal).load_now()):
-        return waits_at_sender(is_out=False)
-    inbox = InboxTable(journal)
-    for span in inbox.load_now():
-        ids = span.ids()
-        if durable_id in ids:
-            number = span.first + ids.index(durable_id)
-            return waits_at_receiver(span.to_agent, span.attempts.get(number, 0))
-    return dead_letter_report(wait_for(inbox.dead_letters), durable_id)
-
-
-def waits_at_sender(*, is_out: bool) -> MessageReport:
-    """Describe a message in the outbox. ``is_out`` means that it has been sent, and awaits its acknowledgement."""
-    if is_out:
-        return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
-    return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
-
-
-def waits_at_receiver(receiver: str, attempts: int) -> MessageReport:
-    """Describe a message in the inbox, which no handler has finished yet."""
-    progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
-    return report_with(MessageState.DELIVERED, f"in this journal, for {receiver}, {progress}")
-
-
 def sealed_error(letter: DeadLetter) -> UsageError:
     return UsageError(
         f"dead letter {letter.letter} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it: "
         "replay it to that agent"
     )
-
-
-def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
-    """Describe the dead letter with this message id, or return None if there is none."""
-    for letter in letters:
-        if letter.message.message_id == message_id:
-            detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
-            cause = LossCause.DEAD_LETTER
-            request_id = 0  # No other node has asked.
-            return MessageReport(request_id, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
-    return None

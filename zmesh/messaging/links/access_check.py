@@ -112,6 +112,10 @@ class MessageAccessCheck:
                     return True
         return False
 
+    def holds_id(self, message_id: str) -> bool:
+        """Whether a message whose sender has given it this id is waiting for authorization."""
+        return any(message_id in (each.record_group.ids or ()) for queue in self._waiting.values() for each in queue)
+
     def held_from(self, origin: Origin) -> Iterator[tuple[int, range]]:
         """Yield the receiving agent and the numbers of each record group of a session that waits for authorization."""
         for queue in self._waiting.values():

@@ -42,6 +42,7 @@ FORGOTTEN: Final = "forgotten"
 MAX_REFUSED: Final = 10_000
 # The last record numbers of this many ended sessions are remembered.
 MAX_SESSIONS: Final = 1000
+ON_HOLD: Final = "on hold until this node discovers the sending agent"
 
 
 @exported_from("zmesh")
@@ -343,8 +344,12 @@ class OutcomeReporter:
     def location_of(self, origin: Origin, number: int) -> str:
         """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
         if self._access_check.holds(origin, number):
-            return "on hold until this node discovers the sending agent"
+            return ON_HOLD
         return self._mailboxes.location_of(origin, number)
+
+    def search(self, message_id: str) -> str:
+        """Like ``location_of``, for a message's id. This looks at every message that waits."""
+        return ON_HOLD if self._access_check.holds_id(message_id) else self._mailboxes.search(message_id)
 
 
 def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:

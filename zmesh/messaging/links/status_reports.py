@@ -4,6 +4,9 @@ A report says how far a message has come, for example whether it was sent, handl
 purpose. An id that zmesh generates has the form ``sender:session:receiver:number``, such as
 ``alpha:18f2a6c41d0:beta:2a``, with both numbers in hexadecimal. The report is derived by looking that number up in the
 link's session, the mailboxes and the log of lost messages.
+
+A message of ``send_message`` has an id that says nothing, and one that has moved to another agent keeps its first id.
+Such a message is found by a search of all that this node holds, which costs nothing until somebody asks.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from msgspec.structs import replace
 from zmesh.base.model import MessageState
 from zmesh.errors import JournalError
 from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
@@ -26,9 +30,10 @@ from zmesh.messaging.runtime import NodeRuntime
 
 UNKNOWN: Final = "unknown"
 UNKNOWN_ID: Final = (
-    "this node has no record of the message, in its journal or among lost messages; messages with a sender-chosen id "
-    "are forgotten once they are handled, unless they are durable and recent"
+    "this node has no record of the message, in its queues, its journal or among lost messages; messages of "
+    "send_message are forgotten once they are handled, unless they are durable and recent"
 )
+MOVED: Final = "returned to its sender, which has given it to another agent"
 
 
 class MessageReports:
@@ -44,6 +49,8 @@ class MessageReports:
         # Other components register these, for durable and published messages. Each returns None for an unknown id.
         self.journal_lookups: list[Callable[[str], Awaitable[MessageReport | None]]] = []
         self.topic_lookups: list[Callable[[MessageIdParts, str], MessageReport | None]] = []
+        # These search the other places where messages wait, by the id that a handler would see.
+        self.searches: list[Callable[[str], MessageReport | None]] = []
 
     # -- over the mesh -------------------------------------------------------------------------------------------------
 
@@ -84,6 +91,10 @@ class MessageReports:
         """This node's report on a message, without its journal."""
         identity = parse_message_id(message_id)
         loss_log = self._runtime.losses.log
+        if identity is None or not self._is_first_receiver(identity, message_id):
+            found = self._search(message_id)
+            if found is not None:
+                return found
         if identity is None:
             loss = loss_log.find("", 0, message_id)
             return _lost(loss) if loss is not None else report_with(UNKNOWN, UNKNOWN_ID)
@@ -103,6 +114,23 @@ class MessageReports:
             return self._as_sender(identity, prefix)
         return report_with(UNKNOWN, "this node is neither the sender nor the receiver of the message")
 
+    def _is_first_receiver(self, identity: MessageIdParts, message_id: str) -> bool:
+        """Whether the id alone leads to the message on this node, so that no search is needed."""
+        prefix = message_id[: message_id.rindex(":") + 1]
+        is_receiver = identity.receiver == self._runtime.node_id
+        return is_receiver and not self._runtime.losses.returns.has_moved(prefix, identity.number)
+
+    def _search(self, message_id: str) -> MessageReport | None:
+        """Report on a message that waits or is being handled here, by the id that its handler sees."""
+        location = self._outcome_reporter.search(message_id)
+        if location:
+            return report_with(MessageState.DELIVERED, location)
+        for link in self._links.all():
+            for number, given_id in link.unacknowledged_ids().items():
+                if given_id == message_id:
+                    return _in_link(link, number)
+        return next(filter(None, (search(message_id) for search in self.searches)), None)
+
     def _as_sender(self, identity: MessageIdParts, prefix: str) -> MessageReport:
         link = self._links.by_node.get(identity.receiver)
         number = identity.number
@@ -114,10 +142,7 @@ class MessageReports:
             return report_with(UNKNOWN, "no message with this sequence number was sent in that session")
         if link.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, f"acknowledged by node {identity.receiver}")
-        if link.is_sent(number):
-            return report_with(MessageState.SENT, f"not yet acknowledged by node {identity.receiver}")
-        why = "waiting to be sent" if link.is_reachable else f"waiting for a connection to node {identity.receiver}"
-        return report_with(MessageState.QUEUED, why)
+        return _in_link(link, number)
 
     def _as_receiver(self, identity: MessageIdParts, prefix: str) -> MessageReport:
         outbox: Outbox | None = self._links.by_node.get(identity.sender)
@@ -133,7 +158,7 @@ class MessageReports:
         if location:
             return report_with(MessageState.DELIVERED, location)
         if self._runtime.losses.returns.has_moved(prefix, identity.number):
-            return report_with(MessageState.DELIVERED, "returned to its sender, which has given it to another agent")
+            return report_with(MessageState.DELIVERED, MOVED)
         if identity.number >= received:
             text = "not received by this node" if received else "this node has no record of it"
             return report_with(UNKNOWN, text)
@@ -145,6 +170,14 @@ class MessageReports:
 
 def report_with(state: str, detail: str) -> MessageReport:
     return MessageReport(request_id=0, state=state, cause="", when_ms=0, detail=detail)
+
+
+def _in_link(link: Link, number: int) -> MessageReport:
+    """Report on a message that the link's peer has not acknowledged."""
+    if link.is_sent(number):
+        return report_with(MessageState.SENT, f"not yet acknowledged by node {link.node_id}")
+    why = "waiting to be sent" if link.is_reachable else f"waiting for a connection to node {link.node_id}"
+    return report_with(MessageState.QUEUED, why)
 
 
 def _lost(loss: Loss) -> MessageReport:

@@ -27,14 +27,13 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from zmesh.base.process.tracebacks import remote_traceback
-from zmesh.security.policy.rules import Act
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.process.lock_context import context_without_locks
+from zmesh.base.process.tracebacks import remote_traceback
 from zmesh.base.public import exported_from
 from zmesh.errors import ExpectedError, HandledElsewhere, MessageTooLarge, PeerLost, is_rejection
 from zmesh.messaging.job_work import JobWork
@@ -48,6 +47,7 @@ from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_encoding
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
@@ -140,7 +140,7 @@ def handler_name(handler: object) -> str:
 
 def for_log(message: AgentMessage, agent_names: AgentNames) -> str:
     """A message without its payload, which may have been sealed or stored encrypted."""
-    return f"message {message.message_id} from {agent_names.of(message.from_agent)} on {message.sender_node}"
+    return f"message {message.message_id} from {agent_names.of_sender(message)} on {message.sender_node}"
 
 
 def describe_error(error: BaseException) -> tuple[str, str]:
@@ -514,7 +514,14 @@ class ResponseSender:
             self.answer(outbox, message, b"")
 
     def failure(
-        self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str, details: bytes = b"", *, traceback: str = ""
+        self,
+        outbox: Outbox,
+        message: ReceivedMessage,
+        error_type: str,
+        error_text: str,
+        details: bytes = b"",
+        *,
+        traceback: str = "",
     ) -> None:
         """Notify a requester that its request has failed, and why."""
         if outbox.closed is None:

@@ -13,6 +13,7 @@ from zmesh.base.agent_names import name_of
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Overflow
 from zmesh.base.process.timers import TimerGroup
+from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import (
     OWNER,
     Handler,
@@ -35,6 +36,8 @@ TURNS_POLL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.1
 # Sweeps become rarer with many busy mailboxes, so that they take a bounded share of the node's time.
 SWEEP_INTERVAL_PER_BUSY_MAILBOX_S: Final = 2e-3
+# ``search`` names at most this many agents that have one event.
+MAX_PLACES: Final = 5
 
 _SenderId = tuple[str, int]  # A node id and an agent id identify a sender.
 
@@ -130,17 +133,37 @@ class Mailboxes(dict[int, Mailbox]):
     def location_of(self, origin: Origin, number: int) -> str:
         """Describe where a message is queued or being handled. Returns "" if the message is not on this node."""
         if (work := self.handlers.find(origin, number)) is not None:
-            agent_id = work.message.to_agent
-            if agent_id not in self:
-                return f"being handled by {self._runtime.agent_names.of(agent_id)}, which is closed"
-            return f"being handled by {self._runtime.agent_names.of(agent_id)}"
+            return self._in_handler(work.agent_id)
         last_started = self.handlers.last_started_agent
         if last_started is not None and last_started in self and self[last_started].is_starting(origin, number):
             return f"next in line for the handler of {self._runtime.agent_names.of(last_started)}"
         if (batch := self.handlers.waiting.find(origin, number)) is not None:
-            queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left
-            return f"in the mailbox of {self._runtime.agent_names.of(batch.agent_id)} (queue length: {queued})"
+            return self._in_mailbox(batch)
         return ""
+
+    def search(self, message_id: str) -> str:
+        """Like ``location_of``, for the id of a message that is not durable. An event can be in several places."""
+        for mailbox in self.values():
+            # A handler's thread may have taken messages that are still in the backlog.
+            mailbox.end_prefetch()
+        places = [
+            self._in_handler(call.agent_id)
+            for call in self.handlers.calls()
+            if call.message.message_id == message_id and not call.message.is_durable
+        ]
+        for mailbox in self.values():
+            for batch in mailbox.backlog:
+                if not batch.is_durable and any(message.message_id == message_id for message in batch.peek()):
+                    places.append(self._in_mailbox(batch))
+        return "; ".join(places[:MAX_PLACES])
+
+    def _in_handler(self, agent_id: int) -> str:
+        text = f"being handled by {self._runtime.agent_names.of(agent_id)}"
+        return text if agent_id in self else f"{text}, which is closed"
+
+    def _in_mailbox(self, batch: Batch) -> str:
+        queued = self[batch.agent_id].backlog.load if batch.agent_id in self else batch.left
+        return f"in the mailbox of {self._runtime.agent_names.of(batch.agent_id)} (queue length: {queued})"
 
     def _sweep(self, now: float) -> float:
         """Drop expired messages, and report the agents that are stuck. Returns the time of the next sweep."""

@@ -135,6 +135,36 @@ class MessageReport(QueryReply, frozen=True, tag=5):
     trace_id: _ShortText = ""
 
 
+class AskStoppedNodes(NodeQuery, frozen=True, tag=58):
+    """Asks a node to look for a durable message in the journals of the stopped nodes in its home directory."""
+
+    message_id: _MessageId
+
+
+class JournalReport(msgspec.Struct, array_like=True, gc=False):
+    """What one stopped node's journal says of a message. The other fields are those of ``MessageReport``."""
+
+    node_id: _Detail
+    state: _ShortText
+    cause: _ShortText
+    when_ms: WireTimestamp
+    detail: _Detail
+
+    @classmethod
+    def of(cls, node_id: str, report: MessageReport) -> JournalReport:
+        return cls(node_id, report.state, report.cause, report.when_ms, report.detail[:MAX_DETAIL_CHARS])
+
+
+# This many reports always fit into one record.
+MAX_JOURNAL_REPORTS: Final = 4
+
+
+class StoppedNodesReport(QueryReply, frozen=True, tag=59):
+    """Answers ``AskStoppedNodes``. It omits the journals that were searched in vain."""
+
+    reports: Annotated[list[JournalReport], Meta(max_length=MAX_JOURNAL_REPORTS)]
+
+
 # -- policies and audit checkpoints ------------------------------------------------------------------------------------
 
 # These are the maximum lengths of the lists in a ``PolicyReport``.

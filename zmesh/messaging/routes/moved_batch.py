@@ -49,6 +49,11 @@ class MovedBatch:
             return self.labels[number - self.first]
         return f"{self.receipt_prefix}{number:x}", self._timestamp
 
+    def has_waiting(self, message_id: str) -> bool:
+        """Whether the message with this id has yet to be forwarded."""
+        labels = map(self.label_of, range(self.next_number, self.next_number + len(self.payloads)))
+        return any(its_id == message_id for its_id, _ in labels)
+
     def mark_forwarded(self, outbox: Outbox, number: int) -> None:
         self.payloads.popleft()
         self.forwarded.append(Receipt(outbox, number))

@@ -24,14 +24,17 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.model import MessageState
 from zmesh.errors import NetworkError
 from zmesh.messaging.kept_work import ASK_AFTER_BYTES, KeptRun
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.status_reports import report_with
 from zmesh.messaging.losses import loss_of
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.control_codec import (
     ClosingNotice,
+    MessageReport,
     OutcomeReport,
     RecallWork,
     ReturnedWork,
@@ -93,6 +96,15 @@ class Reassigner:
         plane.dispatcher.register_control(WaitingReport, self._receive_waiting)
         plane.dispatcher.on_session_lost.append(self._session_lost)
         plane.runtime.on_close.append(self._fail_moving)
+        plane.message_reports.searches.append(self._report_if_moving)
+
+    def _report_if_moving(self, message_id: str) -> MessageReport | None:
+        for batch in self._moving:
+            if batch.has_waiting(message_id):
+                return report_with(
+                    MessageState.QUEUED, f"waiting for another agent with the capability {batch.to.name!r}"
+                )
+        return None
 
     # -- recalling -----------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ that node briefly, without user code, and lets it leave in the ordinary way.
 - ``reviver``: decides which stopped nodes must run, and for how long
 - ``revived_node``: what a node does while it is revived
 - ``outboxes``: reads what the other nodes have yet to send, so that this node does not overtake it
+- ``journal_search``: finds a message in their journals, for ``AgentNetwork.why``
 - ``problems``: reports damaged directories, and messages that cannot be delivered
 - ``machine_home``: the interface to the directories of the machine's other nodes
 - ``real_machine``: its implementation with a key directory and a thread

@@ -13,6 +13,7 @@ from zmesh.base.incidents import Incident
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.siblings.unsent import OutboxIndex
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.state.storage import StoppedStore
@@ -79,6 +80,9 @@ class MachineHome(Protocol):
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+
+    def search_journal(self, name: str, message_id: str) -> list[MessageReport] | None:
+        """Like ``summarize_journal``, but report on one message. A revived node may search its own unopened file."""
 
     def read_state(self, name: str) -> StoppedStore | None:
         """Read a stopped node's weak store, or return None if its name is in use. Blocks. Raises ``JournalError``.

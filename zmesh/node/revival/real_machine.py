@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Collection, Container, Coroutine, Hashable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -21,6 +21,8 @@ from zmesh.errors import KeystoreError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
 from zmesh.messaging.durable.siblings.unsent import OutboxIndex
+from zmesh.messaging.durable.stored_reports import search_file
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.keys import remove, write_private
@@ -154,6 +156,10 @@ class KeystoreMachine:
     def summarize_journal(self, name: str) -> JournalSummary | None:
         with self._nodes.borrowed(name) as is_borrowed:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
+
+    def search_journal(self, name: str, message_id: str) -> list[MessageReport] | None:
+        with nullcontext(True) if name == self._own else self._nodes.borrowed(name) as is_held:
+            return search_file(self._nodes.path(name) / JOURNAL, message_id) if is_held else None
 
     def read_state(self, name: str) -> StoppedStore | None:
         is_revoked = self._keystore.is_revoked(name)

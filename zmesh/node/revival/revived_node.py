@@ -6,13 +6,16 @@ Its durable messages and its part in quorums need no code here, because it is an
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final, get_args
 
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import race
+from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import Cause
 from zmesh.errors import JournalError
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.node.assembly import Node
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
@@ -47,6 +50,8 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
     if revival.outbox_index is not None:
         await SiblingOutboxes(machine, is_revived=True).save_index(revival.outbox_index)
     node = Node(revival.config, environment, home, report)
+    if not revival.has_journal:
+        node.plane.message_reports.journal_lookups.append(partial(_search_own_file, machine, revival.name))
     try:
         await node.start(())
     except BaseException:
@@ -60,6 +65,12 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
             await race(node.finish(None), asyncio.sleep(LEAVE_S))
         finally:
             await finished(node.close(None))
+
+
+async def _search_own_file(machine: MachineHome, name: str, message_id: str) -> MessageReport | None:
+    """Report from a journal that this node has not opened. Nobody else can read it while this node has the name."""
+    reports = await finished(in_thread(machine.search_journal, name, message_id))
+    return reports[0] if reports else None
 
 
 async def _move_shards(node: Node, revival: Revival) -> None:

@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Container
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from itertools import chain, count
 from typing import Final
 
 from zmesh.base.process.loop import Termination
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.siblings.stopped import IndexedAgents
-from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize
 from zmesh.messaging.durable.siblings.unsent import OutboxIndex
+from zmesh.messaging.durable.stored_reports import search_journal
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.node.revival.revived_node import run_revived
 from zmesh.security.node_identities import NameUse
@@ -172,7 +175,12 @@ class SimulatedMachineHome:
     def summarize_journal(self, name: str) -> JournalSummary | None:
         if self._machine.use_of(name) is not NameUse.FREE:
             return None
-        return SimulatedMessages(self._machine.hosts[name]).summary()
+        return SimulatedMessages(self._machine.hosts[name]).read(summarize)
+
+    def search_journal(self, name: str, message_id: str) -> list[MessageReport] | None:
+        if name != self._host.name and self._machine.use_of(name) is not NameUse.FREE:
+            return None
+        return SimulatedMessages(self._machine.hosts[name]).read(partial(search_journal, message_id))
 
     def read_state(self, name: str) -> StoppedStore | None:
         if self._machine.use_of(name) is not NameUse.FREE:

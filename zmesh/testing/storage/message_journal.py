@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, JournalLoss
 from zmesh.base.sqlite.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.testing.storage.commit_log import DISK_FULL_MESSAGE, CommitLog, Record
 from zmesh.testing.world import Host
@@ -200,8 +199,8 @@ class SimulatedMessages:
     def open(self, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> SimulatedJournal:
         return SimulatedJournal(self._host, call, on_loss)
 
-    def summary(self) -> JournalSummary:
-        """Summarize the journal while its node is stopped. Raises ``JournalError``."""
+    def read[Result](self, read: Callable[[sqlite3.Connection], Result]) -> Result:
+        """Read the journal while its node is stopped. Raises ``JournalError``."""
         records = CommitLog(self._host, MESSAGES_NAME).records if self.exists() else []
         with closing(_replayed(records[1:])) as connection:
-            return summarize(connection)
+            return read(connection)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import groupby
 from pathlib import Path
@@ -52,13 +52,15 @@ class JournalSummary(NamedTuple):
 
 
 def summarize_file(path: Path) -> JournalSummary:
-    """Summarize the journal of a stopped node, which must not start meanwhile. Blocks. Raises ``JournalError``.
+    """Summarize the journal of a stopped node, which must not start meanwhile. Blocks. Raises ``JournalError``."""
+    return read_file(path, summarize, if_missing=JournalSummary([], [], {}))
 
-    A damaged file is left as it is.
-    """
+
+def read_file[T](path: Path, read: Callable[[sqlite3.Connection], T], *, if_missing: T) -> T:
+    """Read the journal of a stopped node. A damaged file is left as it is. Blocks. Raises ``JournalError``."""
     try:
         if not path.exists():
-            return JournalSummary([], [], {})
+            return if_missing
         # A killed process leaves a write-ahead log, which only a writing connection reads.
         has_log = with_suffix_added(path, "-wal").exists()
         with closing(connect(path) if has_log else connect_to_read(path)) as connection:
@@ -66,7 +68,7 @@ def summarize_file(path: Path) -> JournalSummary:
             if has_log:
                 for statement in SETTINGS:
                     connection.execute(statement).fetchall()
-            return summarize(connection)
+            return read(connection)
     except (OSError, sqlite3.Error, UnicodeDecodeError) as error:
         raise JournalError(f"cannot read the journal {path} ({error}): check the file and its disk") from error
 

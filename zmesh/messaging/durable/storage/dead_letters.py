@@ -99,7 +99,7 @@ class DeadLetterTable:
         found = []
         for letter, row, head, packed_failure in rows:
             span = unpack_head(row, head)
-            failure = _unpack_failure(letter, row, packed_failure)
+            failure = unpack_failure(letter, row, packed_failure)
             if span is None or failure is None:
                 self._set_aside(connection, letter)
             else:
@@ -132,7 +132,7 @@ class DeadLetterTable:
         """Remove a letter. Returns its (row number, head, payload), or None if the letter is missing or damaged."""
         query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
-            if unpack_row(row, head, payload) is None or _unpack_failure(letter, row, failure) is None:
+            if unpack_row(row, head, payload) is None or unpack_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
                 return None
             connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
@@ -159,7 +159,7 @@ def _pack_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
     return body + crc32(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
-def _unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts | None:
+def unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts | None:
     if not isinstance(packed, bytes) or len(packed) < _FAILURE.size + CHECKSUM_BYTES:
         return None
     body = packed[:-CHECKSUM_BYTES]

@@ -165,6 +165,9 @@ class DeferredMessages:
     def _members_of(self, queue: tuple[str, str]) -> list[AgentLocation]:
         return [AgentLocation(node_id, agent_id) for agent_id, node_id, _ in self._registry.members(queue)]
 
+    def messages(self) -> list[QueuedMessage]:
+        return [message for queue in self._deferred.values() for message in (*queue.in_progress, *queue.messages)]
+
     def count_by_node(self) -> Counter[str]:
         """Count, for each node, the messages that are deferred for its agents' queue groups, and that no node has."""
         counts: Counter[str] = Counter()

@@ -14,7 +14,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from zmesh.base.model import MessagePriority
+from zmesh.base.model import MessagePriority, MessageState
 from zmesh.errors import PeerLost
 from zmesh.messaging.groups.queues.cycles import REMOTE_SUBSCRIBER, CycleFound, PublishingMember, QueueCycles
 from zmesh.messaging.groups.queues.deferred import DeferredMessages
@@ -22,9 +22,11 @@ from zmesh.messaging.groups.queues.outages import Outages
 from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender, WaitGuard
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.links.status_reports import report_with
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OWNER
 from zmesh.messaging.outbox import Route
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions
 from zmesh.registry.registry import Registry
@@ -87,7 +89,7 @@ class Queues:
         return self._registry.table.nodes[node_id].record.version
 
     async def publish(
-        self, from_agent: int, group: str, payload: bytes, key: str, options: SendOptions
+        self, from_agent: int, group: str, payload: bytes, key: str, options: SendOptions, number: int
     ) -> Sequence[QueuedMessage]:
         """Send a message to one agent of each queue group that subscribes to the topic ``group``.
 
@@ -103,7 +105,7 @@ class Queues:
         is_from_agent = OWNER.get() is not None or REMOTE_SUBSCRIBER.get() is not None
         member = self.cycles.current_member() if is_from_agent else None
         for queue in self.of(group):
-            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
+            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace, number)
             # Receipts do not wait for members that the registry has forgotten.
             has_receipt = not self._outages.absent or queue in self.listed_of(group)
             has_receiver = True
@@ -182,7 +184,32 @@ class Queues:
         has_key = not message.envelope.startswith(empty_envelope)
         is_plain = not (has_key or message.trace or options.is_droppable) and options.priority is MessagePriority.NORMAL
         if is_plain and self.of(group) == [message.queue] and not self.deferred.are_ahead_of(message):
-            self.sender.templates[group] = replace(message, envelope=empty_envelope, destination=None)
+            self.sender.templates[group] = replace(
+                message, envelope=empty_envelope, destination=None, number_in_topic=0
+            )
+
+    def add_to_report(self, report: MessageReport, group: str, number: int) -> MessageReport:
+        """Correct the report on a published message if a queue group has yet to handle it."""
+        unhandled = [each for each in (*self.deferred.messages(), *self.sender.unhandled()) if each.group == group]
+        for message in unhandled:
+            if message.number_in_topic == number:
+                return self._report_on(message)
+        # The fast path does not keep the numbers of its messages.
+        unnumbered = Counter(message.queue for message in unhandled if not message.number_in_topic)
+        detail = report.detail
+        for (_, name), count in unnumbered.items():
+            detail += f"; it may be among the {count:,} that the queue group {name!r} has yet to receive or handle"
+        return replace(report, detail=detail)
+
+    def _report_on(self, message: QueuedMessage) -> MessageReport:
+        _, name = message.queue
+        member = message.destination
+        if member is None or message.outbox is None:
+            return report_with(MessageState.QUEUED, f"waiting for a member of the queue group {name!r}")
+        receiver = f"{self._runtime.agent_names.of(member.agent_id)} on node {member.node_id}"
+        if message.outbox.is_acknowledged(message.number):
+            return report_with(MessageState.DELIVERED, f"given to {receiver}, which has not finished it")
+        return report_with(MessageState.SENT, f"on its way to {receiver}, in the queue group {name!r}")
 
     def unconfirmed(self) -> Counter[str]:
         """Count, for each peer, the messages that it has not acknowledged, or that are deferred for its members."""
