@@ -10,9 +10,8 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
-from zmesh.base.agent_names import CALLER_NAME
 from zmesh.base.config import NetworkConfig
-from zmesh.base.model import caller_ids
+from zmesh.base.model import CALLER_NAME, caller_ids
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane

@@ -10,14 +10,12 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from zmesh.base.bounded import BoundedTable
-from zmesh.base.model import AgentMessage, caller_ids, clean
+from zmesh.base.model import CALLER_NAME, AgentMessage, caller_ids, clean
 
 # This leaves room in a record's label for the number that tells namesakes apart.
 MAX_NAME_CHARS: Final = 200
 # Errors often concern an agent that has just gone, so the names of this many removed agents are remembered.
 MAX_FORMER_NAMES: Final = 1024
-# The agent that sends a program's calls and events has this name.
-CALLER_NAME: Final = "the program"
 
 
 class NamedAgent(Protocol):

@@ -54,6 +54,8 @@ STOPPED_KEY = "zmesh.stopped"
 STARTING_KEY = "workers.starting"
 # The built-in agent of ``zmesh-node`` has this capability.
 ECHO = "echo"
+# The agent that sends a program's calls and events has this name.
+CALLER_NAME = "the program"
 
 
 def if_ca_is_lost(home: PathLike[str]) -> str:
