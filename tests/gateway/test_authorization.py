@@ -58,6 +58,8 @@ HTTP = {
     "GET /v1/topics": (ANY_TOKEN, ""),  # test_topic_page.py shows what it leaves out
     "GET /v1/tail": ("watch news", "?pattern=news..."),
     "GET /v1/state": (FILTERED, "", "?strong=true"),
+    "GET /v1/state-rows": (FILTERED, "", "?strong=true"),
+    "PUT /v1/state-text": ("write door", "?key=door"),
     "GET /v1/watch": (FILTERED, "..."),
     "GET /v1/watch?": ("read door", "strong=true&prefix=door..."),
     "GET /v1/state/{key:path}": ("read door", "door", "door?strong=true"),
@@ -102,7 +104,7 @@ WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alert
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 WITHOUT_TOKEN |= {"/job.js", "/job-output.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js", "/topics.js"}
 WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js", "/session.js", "/actions.js"}
-WITHOUT_TOKEN |= {"/dead-letters.js"}
+WITHOUT_TOKEN |= {"/dead-letters.js", "/state.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),

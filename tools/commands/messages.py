@@ -20,7 +20,16 @@ import msgspec
 import zmesh
 import zmesh.security
 from zmesh.base.config import positive
-from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields, show_count
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    Encoding,
+    MissedMessages,
+    clean,
+    destination,
+    payload_fields,
+    show_count,
+)
 from zmesh.base.text_files import decode_text
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
@@ -479,7 +488,7 @@ def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
 
 @network_command(
     "topics",
-    "list topics with their publishers, subscribers, rates and slow subscribers",
+    "list topics with their publishers, subscribers, rates and retained values",
     Argument(
         "pattern",
         "a wildcard such as 'sensors.>', or the name of one topic to see its details",
@@ -520,9 +529,9 @@ TOPIC_COLUMNS = ("TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW")
 
 def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize: bool) -> Iterable[Report]:
     """Format the table of topics. A topic that ``pattern`` names exactly is followed by its details."""
-    heading, *lines = table([TOPIC_COLUMNS, *map(_topic_row, found)])
+    heading, *lines = table(_topic_rows(found))
     matching = "" if pattern == ">" else f" that matches {pattern!r}"
-    reports = [Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])]
+    reports = [Report("", [heading if lines else f"no topic{matching} has publishers, subscribers or retained values"])]
     details: list[list[str]] = []
     for line, topic in zip(lines, found, strict=True):
         is_named_exactly = pattern != ">" and topic.topic == pattern
@@ -546,7 +555,14 @@ def _topics_summary(found: Sequence[TopicSummary], details: Sequence[list[str]])
     total = (
         f"{show_count(len(found), 'topic')}, {sum(topic.messages_per_s for topic in found):,.1f} messages per second"
     )
-    return [total, *first_rows([TOPIC_COLUMNS, *map(_topic_row, ranked)]), *first_rows(slow_first)]
+    return [total, *first_rows(_topic_rows(ranked)), *first_rows(slow_first)]
+
+
+def _topic_rows(found: Sequence[TopicSummary]) -> list[Sequence[str]]:
+    """The heading and the rows of the table. It has a column for retained values if there are any."""
+    if not any(topic.retained for topic in found):
+        return [TOPIC_COLUMNS, *map(_topic_row, found)]
+    return [(*TOPIC_COLUMNS, "RETAINED"), *([*_topic_row(topic), f"{topic.retained:,}"] for topic in found)]
 
 
 def _topic_row(topic: TopicSummary) -> list[str]:
@@ -569,6 +585,12 @@ def _topic_details(topic: TopicSummary) -> list[list[str]]:
         if subscriber.is_slow:
             state += ", slow"
         rows.append(["  subscriber", subscriber.node_id, subscriber.name, state])
+    for value in topic.retained_values:
+        key = f"key {clean(value.key)}" if value.key else "-"
+        rows.append(["  retained", value.from_node, key, clean(value.summary)])
+    unlisted = topic.retained - len(topic.retained_values)
+    if unlisted > 0:
+        rows.append(["  retained", "-", "-", f"{unlisted:,} more: 'zmesh listen --last-values' prints all"])
     return rows
 
 

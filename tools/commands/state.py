@@ -11,18 +11,19 @@ and the fields are for ``--json``.
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import AsyncGenerator
 from typing import Any
 
-from zmesh.base.model import DistributedState, payload_fields
+from zmesh.base.model import DistributedState, clean, payload_fields
 from zmesh.errors import UsageError
 from zmesh.frontend.json_input import for_json
-from zmesh.frontend.state import ClientState
+from zmesh.frontend.state import VERSIONED, ClientState
+from zmesh.frontend.state_edits import check_counter, checked_replacement
+from zmesh.frontend.state_rows import StateRow, json_text, read_rows, summarize_value
+from zmesh.frontend.summaries import packed_reading
 from zmesh.tools.framework.console import NoSuchKey, Report
 from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as, seconds, whole_number
-from zmesh.tools.framework.output import payload_text
 
 
 def _value_fields(key: str, kind: str, value: Any) -> dict[str, object]:
@@ -31,10 +32,8 @@ def _value_fields(key: str, kind: str, value: Any) -> dict[str, object]:
     return {"key": key, "kind": kind, **shown}
 
 
-def _value_text(value: Any) -> str:
-    if not isinstance(value, bytes):
-        value = json.dumps(for_json(value), ensure_ascii=False).encode()
-    return payload_text(value)
+def _value_text(kind: str, value: Any) -> str:
+    return clean(summarize_value(kind, value))
 
 
 KEY = Argument("key", "the key", "KEY")
@@ -70,8 +69,13 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
         # This call raises ``Refused`` if the value is encrypted for other nodes only.
         await state.siblings(key)
     for kind, value in found.items():
-        data = value if isinstance(value, bytes) else None
-        yield Report("value", [_value_text(value)], _value_fields(key, kind, value), data=data)
+        fields = _value_fields(key, kind, value)
+        if not isinstance(value, bytes):
+            yield Report("value", [json_text(value)], fields)
+            continue
+        packed = packed_reading(value)
+        notes = [] if packed is None else [f"(as packed: {packed})"]
+        yield Report("value", [_value_text(kind, value)], fields, data=value, data_notes=notes)
 
 
 @network_command(
@@ -84,14 +88,16 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     STRONG,
 )
 async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
+    state = _state_of(context)
+    payload = await checked_replacement(state, key, payload, is_strong=is_strong)
     # In both stores, the version is reported as 0 if the user may write the key, but not read it.
     if is_strong:
-        revision = (await _state_of(context).put_strong(key, payload, ttl_s=ttl)).version
+        revision = (await state.put_strong(key, payload, ttl_s=ttl)).version
         line = f"written, as revision {revision}" if revision else "written"
         yield Report("written", [line], {"key": key, "revision": revision})
         return
-    written = await _state_of(context).replace(key, payload, ttl_s=ttl)
-    replaced = [payload_text(value) for value in written.replaced]
+    written = await state.replace(key, payload, ttl_s=ttl)
+    replaced = [_value_text(VERSIONED, value) for value in written.replaced]
     lines = [f"written, as version {written.version}" if written.version else "written"]
     # The user may not have known that the key had several values.
     if len(replaced) > 1:
@@ -109,15 +115,25 @@ async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
     yield Report("deleted", [line], {"key": key, "was_there": existed})
 
 
-@network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
+@network_command("state list", "list keys with their kinds, versions, writers and values", PREFIX, STRONG)
 async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
-    found = await _state_of(context).items(prefix, is_strong=is_strong)
-    for report in table_reports("value", found, lambda item: _value_row(*item), lambda item: _value_fields(*item)):
+    state = _state_of(context)
+    rows = await read_rows(state, await state.keys(prefix, is_strong=is_strong), is_strong=is_strong)
+    for report in table_reports("value", rows, _row_cells, _row_fields):
         yield report
 
 
-def _value_row(key: str, kind: str, value: Any) -> list[str]:
-    return [key, kind, _value_text(value)]
+def _row_cells(row: StateRow) -> list[str]:
+    version = "-" if row.version is None else f"version {row.version}"
+    if row.conflicts:
+        version += f" ({row.conflicts + 1} concurrent values)"
+    writer = f"by {row.writer}" if row.writer else "-"
+    return [row.key, row.kind, version, writer, _value_text(row.kind, row.value)]
+
+
+def _row_fields(row: StateRow) -> dict[str, object]:
+    about = {"version": row.version, "writer": row.writer or None, "conflicts": row.conflicts}
+    return _value_fields(row.key, row.kind, row.readable) | about
 
 
 @network_command(
@@ -136,7 +152,7 @@ async def watch(context: CommandContext, prefix: str, count: int | None, is_stro
     changes = _strong_changes(context, prefix) if is_strong else _changes(context, prefix)
     async with contextlib.aclosing(changes):
         async for key, kind, value in changes:
-            line = f"{key}  {_value_text(value)}" if kind else f"{key}  (removed)"
+            line = f"{key}  {_value_text(kind, value)}" if kind else f"{key}  (removed)"
             yield Report("changed", [line], _value_fields(key, kind, value), timed=True)
             shown += 1
             if shown == count:
@@ -177,7 +193,7 @@ async def siblings(context: CommandContext, key: str) -> Reports:
 
 
 def _sibling_row(state: DistributedState) -> list[str]:
-    return [f"version {state.version}", f"by agent {state.agent_id}", payload_text(state.data)]
+    return [f"version {state.version}", f"by agent {state.agent_id}", _value_text(VERSIONED, state.data)]
 
 
 def _sibling_fields(state: DistributedState) -> dict[str, object]:
@@ -200,6 +216,7 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
     state = _state_of(context)
     if add:
+        await check_counter(state, key)
         value = await state.add(key, add)
     else:
         value = await state.count(key)

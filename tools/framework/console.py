@@ -54,6 +54,8 @@ class Report(msgspec.Struct, frozen=True):
     timed: bool = False
     # These bytes replace the lines. They are written unchanged to a pipe or a file.
     data: bytes | None = None
+    # On a terminal, these lines follow ``data``.
+    data_notes: Sequence[str] = ()
     # The lines are a remark for a person, and no part of the result. Print them to standard error if it is a terminal.
     beside_output: bool = False
     # The lines belong in a log, so print them to standard error even if that is not a terminal. With --json, the report
@@ -110,6 +112,7 @@ class Console:
             self.lines([now + line for line in report.lines])
         elif self._out.isatty():
             self.lines(report.data.decode(errors="backslashreplace").expandtabs().splitlines() or [""])
+            self.lines(report.data_notes)
         else:
             self._write(report.data)
 

@@ -7,6 +7,7 @@
 - ``schemas.py``: reads the unions and references of JSON schemas.
 - ``token_expiry.py``: reports the tokens that are in use and about to expire.
 - ``state.py``: reading, writing and watching shared state.
+- ``state_rows.py``, ``state_edits.py``: shared state as operators see it, and the checks of their writes.
 - ``topics.py``: listing topics, observing them, and subscribing to them for a client.
 - ``durable_groups.py``: listing and deleting durable queue groups.
 - ``dead_letters.py``: listing, reading, replaying and purging the dead letters of the mesh.

@@ -37,6 +37,8 @@ WRITE: Final = "write"
 STRONG: Final = "strong"
 # The kind of an ordinary value in the weak store. All its other kinds are CRDTs.
 VERSIONED: Final = "versioned"
+# The weak store has an item of this kind for a name whose value is in the Raft store.
+MARKER: Final = "marker"
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 # A list has this kind, with the reason as its value, for a key that cannot be read now.
 UNAVAILABLE: Final = "unavailable"
@@ -177,9 +179,30 @@ class ClientState:
         self._rights.check(READ, key)
         return await self._state.counter(key).value()
 
-    async def keys(self, prefix: str) -> list[str]:
+    async def stored(self, key: str) -> tuple[dict[str, Any], list[DistributedState]]:
+        """Return a key's ``contents`` and ``siblings`` as they are stored: packed, or sealed for other nodes."""
+        self._rights.check(READ, key)
+        contents = await self._state.contents(key)
+        if VERSIONED not in contents:
+            return contents, []
+        return contents, await self._state.stored_siblings(key)
+
+    async def stored_strong(self, key: str) -> DistributedState | None:
+        """Like ``stored``, for a key of the Raft store."""
+        self._rights.check(READ, key)
+        return await self._state.stored_strong(key, **self._timeout_option)
+
+    def writers(self, key: str) -> dict[str, list[str]]:
+        """The nodes that wrote a key that has just been read, by kind. Empty if the caller may not read the key."""
+        return self._state.writers(key) if self.may_read(key) else {}
+
+    async def keys(self, prefix: str, *, is_strong: bool = False) -> list[str]:
         """The keys with a prefix that the caller may read."""
-        return [key for key in await self._state.keys(prefix) if self._may_list(key)]
+        if is_strong:
+            keys = list(await self._state.strong_items(prefix, **self._timeout_option))
+        else:
+            keys = await self._state.keys(prefix)
+        return [key for key in keys if self._may_list(key)]
 
     async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
         """Return ``(key, kind, value)`` for each key with this prefix that the caller may read."""
@@ -296,6 +319,22 @@ class ClientState:
     def check_write(self, key: str) -> None:
         """Check the right to write, so that a frontend can refuse before it receives the value."""
         self._rights.check(WRITE, key)
+
+    def check_read(self, key: str) -> None:
+        """Check the right to read, for a write whose outcome would reveal the key's value."""
+        self._rights.check(READ, key)
+
+    async def value_to_overwrite(self, key: str, *, is_strong: bool) -> DistributedState | None:
+        """Return the latest bytes of a key as they are stored, or None if it has none that the caller may read."""
+        self._rights.check(WRITE, key)
+        if not self.may_read(key):
+            return None
+        siblings = await self._siblings_to_replace(key)
+        if is_strong or MARKER in self.writers(key):
+            found = await self.stored_strong(key)
+            if found is not None:
+                return found
+        return next(reversed(siblings), None)
 
     async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None, agent_id: int = 0) -> WriteResult:
         """Write bytes that replace all values that a key has now, including concurrent ones."""

@@ -33,15 +33,35 @@ def summarize(payload: bytes, encoding: Encoding) -> str:
     decoded = _value_summary(payload, is_json=encoding == Encoding.JSON)
     if encoding and decoded is not None:
         return decoded
-    # A character has at most four bytes in UTF-8.
-    text = payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
     # Less of the text is shown if the decoded value follows it.
-    max_characters = SHOWN_CHARACTERS if decoded is None else SHOWN_CHARACTERS_BESIDE_VALUE
-    if len(text) > max_characters or len(payload) > 4 * SHOWN_CHARACTERS:
-        text = f"{text[:max_characters]}... ({len(payload):,} bytes)"
+    text = summarize_text(payload, SHOWN_CHARACTERS if decoded is None else SHOWN_CHARACTERS_BESIDE_VALUE)
     if encoding:
         return f"{text} (labelled as {encoding.name.lower()}, but invalid or too large to show)"
     return text if decoded is None else f"{text} (as packed: {decoded})"
+
+
+def summarize_stored(payload: bytes, encoding: Encoding) -> str:
+    """Like ``summarize``, for bytes from a store, which may still be sealed (end-to-end encrypted)."""
+    # The import is deferred, because it loads libsodium, which most commands do not need.
+    from zmesh.security.crypto.sealing import is_sealed
+
+    if is_sealed(payload):
+        return f"<sealed, {len(payload):,} bytes>"
+    return summarize(payload, encoding)
+
+
+def summarize_text(payload: bytes, max_characters: int = SHOWN_CHARACTERS) -> str:
+    """Return the beginning of a payload as text, and its size if there is more."""
+    # A character has at most four bytes in UTF-8.
+    text = payload[: 4 * max_characters].decode(errors="backslashreplace")
+    if len(text) > max_characters or len(payload) > 4 * max_characters:
+        return f"{text[:max_characters]}... ({len(payload):,} bytes)"
+    return text
+
+
+def packed_reading(payload: bytes) -> str | None:
+    """Return the value that unlabelled bytes have as MessagePack, or None if they have none."""
+    return _value_summary(payload, is_json=False)
 
 
 def _value_summary(payload: bytes, *, is_json: bool) -> str | None:

@@ -18,6 +18,7 @@ from zmesh.errors import HandledElsewhere, JournalError, UsageError
 from zmesh.frontend.authorization import WATCH, ClientRights
 from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.frontend.events import BufferedMessage, BurstPool, EventBuffer
+from zmesh.frontend.summaries import summarize_stored
 from zmesh.messaging.protocol.control_codec import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
@@ -56,6 +57,15 @@ class TopicConsumer(Struct, frozen=True):
     is_slow: bool
 
 
+class RetainedSummary(Struct, frozen=True):
+    """A retained value. ``from_node`` has published it, and may have ended since."""
+
+    key: str
+    from_node: str
+    time_ms: int
+    summary: str
+
+
 class TopicSummary(Struct):
     """A topic's traffic, publishers and subscribers. ``topic`` can also be a wildcard that matches no topic yet."""
 
@@ -65,6 +75,9 @@ class TopicSummary(Struct):
     publishers: list[TopicSource] = []
     subscribers: list[TopicConsumer] = []
     durable_groups: list[DurableGroupSummary] = []
+    # The number of retained values in the mesh. Only a topic that was asked for by name lists up to 200 of them.
+    retained: int = 0
+    retained_values: list[RetainedSummary] = []
 
 
 class TopicListing(Struct, frozen=True):
@@ -79,8 +92,22 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
 
     Raises ``UsageError`` if the pattern is invalid.
     """
-    entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
-    topics: dict[str, TopicSummary] = {}
+    node = node_of(rights.network)
+    (entries, unreached), stored = await asyncio.gather(
+        node.topic_list.collect(pattern, timeout_s), node.retained.listing(pattern, timeout_s)
+    )
+    named = {each.node_id for each in unreached}
+    unreached += [each for each in stored.unreached if each.node_id not in named]
+    topics = {
+        name: TopicSummary(name, retained=count) for name, count in stored.counts.items() if rights.may(WATCH, name)
+    }
+    if pattern in topics:
+        topics[pattern].retained_values = [
+            RetainedSummary(
+                value.key, value.node_id, value.published_at_ms, summarize_stored(value.payload, value.encoding)
+            )
+            for value in stored.values
+        ]
     consumers: list[TopicConsumer] = []
     # Each pair is a topic and a node that lags behind one of its publishers.
     slow_links: set[tuple[str, str]] = set()
@@ -96,7 +123,7 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
                 consumer = TopicConsumer(
                     node_id=node_id,
                     agent_id=entry.agent_id,
-                    name=_agent_name(rights.network, entry.agent_id),
+                    name=agent_name(rights.network, entry.agent_id),
                     pattern=entry.group,
                     mode=entry.mode,
                     queue=entry.queue,
@@ -126,7 +153,7 @@ async def add_durable_groups(rights: ClientRights, listing: TopicListing, patter
 
 def _add_publisher(network: AgentNetwork, topic: TopicSummary, node_id: str, reported: ReportedPublisher) -> None:
     """Add a publishing node and its traffic to a topic."""
-    names = [_agent_name(network, agent_id) for agent_id in reported.agents]
+    names = [agent_name(network, agent_id) for agent_id in reported.agents]
     if reported.has_clients:
         names.append("attached clients")
     topic.publishers.append(
@@ -166,7 +193,8 @@ def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
         ]
 
 
-def _agent_name(network: AgentNetwork, agent_id: int) -> str:
+def agent_name(network: AgentNetwork, agent_id: int) -> str:
+    """The name by which users know a publisher or a subscriber."""
     agent = network.registry.agent(agent_id)
     names = (agent.metadata.get("name"), agent.metadata.get("token"), *agent.capabilities) if agent else ()
     return next(filter(None, names), network.registry.agent_names.of(agent_id))
@@ -323,6 +351,7 @@ async def observing(
     *,
     last: int = 0,
     last_values: bool = False,
+    with_stored: bool = False,
     keeps_durable: bool = False,
 ) -> AsyncIterator[AsyncIterator[AgentMessage | MissedMessages]]:
     """Subscribe ``agent`` to ``groups`` as an observer, and yield an iterator of its messages.
@@ -330,7 +359,8 @@ async def observing(
     An observer that falls behind skips messages instead of slowing the publishers. The iterator reports each gap as
     ``MissedMessages``. With ``keeps_durable=True``, durable messages are never skipped.
 
-    ``last=N`` begins with the newest N retained messages, and ``last_values=True`` with all of them.
+    ``last=N`` begins with the newest N retained messages, and ``last_values=True`` with all of them. With
+    ``with_stored``, the values in the mesh's store are added to the newest N in the publishers' memory.
 
     The agent must not have a handler. It stays subscribed until it closes. Raises ``Refused`` or ``UsageError``.
     """
@@ -340,7 +370,7 @@ async def observing(
     # Only the subscribing must happen inside ``following``. The merger keeps working after that block.
     merger = None
     async with contextlib.AsyncExitStack() as stack:
-        if last_values:
+        if last_values or with_stored:
             following = node.retained.following(agent.agent_id, groups, is_observer=True)
             merger = await stack.enter_async_context(following)
         observer = await manager.groups.memberships.observe(agent.agent_id, groups, checked_last(last, last_values))

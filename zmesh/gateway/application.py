@@ -40,7 +40,7 @@ from zmesh.base.public import exported_from
 from zmesh.frontend.authorization import AuthorizedRequest
 from zmesh.frontend.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.a2a import endpoint as a2a
-from zmesh.gateway.http import dashboard, dead_letters, jobs, rest
+from zmesh.gateway.http import dashboard, dead_letters, jobs, rest, state_page
 from zmesh.gateway.http.context import authenticate, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
 from zmesh.gateway.http.route_table import RouteTable
@@ -53,7 +53,7 @@ from zmesh.gateway.websocket import endpoint as websocket
 
 # These modules define the routes. Each may have a list ``routes``, which need a token, and a list ``open_routes``,
 # which do not.
-ROUTES: Final = (rest, jobs, dead_letters, mcp, a2a, dashboard, websocket)
+ROUTES: Final = (rest, jobs, dead_letters, mcp, a2a, dashboard, state_page, websocket)
 # Browsers may cache the answer to a CORS preflight request for this long.
 PREFLIGHT_S: Final = 600
 # As in nginx, this status stands for a client that has disconnected. Nobody reads the response.

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, closing, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from zmesh.base.model import DistributedState
@@ -26,6 +27,7 @@ from zmesh.state.protocol.kv_store import Get, Range, Read
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.strong_names import StrongNames
 from zmesh.state.values import watch_key
+from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.store import WeakStore
 
 # While the Raft store is unavailable, a watch tries again at this interval.
@@ -85,6 +87,15 @@ class KeyWatches:
         """Return the data types, such as counter or set, that are stored under a key. Normally there is at most one."""
         now_ms = self._weak.ttls.now_ms()
         return sorted({item.kind for item in self._markers.items_of(key).values() if item.is_alive(now_ms)})
+
+    def writers(self, key: str) -> dict[str, list[str]]:
+        """Return the nodes that have written a key's present items, by the name of the data type, the latest last."""
+        now_ms = self._weak.ttls.now_ms()
+        found: dict[str, list[str]] = {}
+        for item in sorted(self._markers.items_of(key).values(), key=attrgetter("stamp", "dot"), reverse=True):
+            if item.is_alive(now_ms):
+                found.setdefault(item.kind.name.lower(), []).append(writer_of(item.dot.replica_id))
+        return {kind: list(reversed(dict.fromkeys(nodes))) for kind, nodes in found.items()}
 
     async def _fingerprints(self, keys: Collection[str]) -> dict[str, _Fingerprint]:
         """Return the fingerprints of those keys that have a marker. Without the Raft store, those count as present."""

@@ -159,7 +159,7 @@ class LocalState:
         return limit_waits(values, timeout)
 
     async def siblings(self, key: str) -> list[DistributedState]:
-        return list(map(self._sealed.opened, await self._stored_siblings(key)))
+        return list(map(self._sealed.opened, await self.stored_siblings(key)))
 
     async def siblings_to_overwrite(self, key: str) -> list[DistributedState]:
         """Unlike a read, this waits only as long as an overwrite, and does not make the next write provisional."""
@@ -168,15 +168,24 @@ class LocalState:
 
     async def latest_data(self, key: str) -> bytes | None:
         """Return the data of a key's latest value, which stays encrypted if it is sealed for other nodes."""
-        found = await self._stored_siblings(key)
+        found = await self.stored_siblings(key)
         if not found:
             return None
-        try:
-            return self._sealed.opened(found[-1]).data
-        except Refused:
-            return found[-1].data
+        return self.opened_if_possible(found[-1]).data
 
-    async def _stored_siblings(self, key: str) -> list[DistributedState]:
+    def opened_if_possible(self, state: DistributedState) -> DistributedState:
+        try:
+            return self._sealed.opened(state)
+        except Refused:
+            return state
+
+    async def stored_strong(self, key: str, timeout_s: float) -> DistributedState | None:
+        self.weak.access_check.check(Act.READ, key)
+        with marking_user_timeout(timeout_s):
+            found = await self._names.get_strong(key, timeout_s)
+        return None if found is None else self.opened_if_possible(found)
+
+    async def stored_siblings(self, key: str) -> list[DistributedState]:
         if self._pacer.must_yield((key, None), is_write=False):
             await self._pacer.pause()
         shard = await self.weak.readable(self.weak.use_of(check_state_key(key)), key)

@@ -101,6 +101,10 @@ class StrongNames:
             found.consistency_level = ConsistencyLevel.STRONG
         return found
 
+    async def get_strong(self, key: str, timeout_s: float) -> DistributedState | None:
+        """Read a key's value in the Raft store, even if it has no marker."""
+        return await self._strong.get(key, timeout_s)
+
     async def get_weak(self, key: str, timeout_s: float) -> DistributedState | None:
         """Read a key's value in the weak store, even if it has a marker."""
         try:

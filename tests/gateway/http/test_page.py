@@ -316,6 +316,24 @@ def test_all_that_the_command_prints_can_be_pasted(served: Served, window: Page)
     expect(page.get_by_role("link", name="desk: active")).to_be_visible()
 
 
+# The cells with text that are hidden, or lie beyond the window without a card that scrolls to them.
+UNREACHABLE_CELLS = """() => [...document.querySelectorAll("td")].filter((cell) => {
+    if (!cell.textContent || !cell.parentElement.checkVisibility()) return false;
+    const card = cell.closest(".card");
+    const reach = innerWidth + card.scrollWidth - card.clientWidth;
+    return !cell.checkVisibility() || cell.getBoundingClientRect().right > reach;
+}).map((cell) => cell.dataset.label)"""
+
+
+def test_a_phone_reaches_every_column(page: Page) -> None:
+    page.set_viewport_size({"width": 360, "height": 740})
+    for name in "Nodes", "Agents", "Audit log":
+        open_view(page, name)
+        page.locator(".view:visible td.wide").first.wait_for()
+        assert page.evaluate(UNREACHABLE_CELLS) == [], name
+    page.set_viewport_size({"width": 1280, "height": 720})
+
+
 def test_each_view_has_the_page_to_itself_and_fits_a_phone(page: Page) -> None:
     page.set_viewport_size({"width": 360, "height": 740})
     for name in page.locator("#menu a").all_text_contents():
@@ -323,6 +341,7 @@ def test_each_view_has_the_page_to_itself_and_fits_a_phone(page: Page) -> None:
         expect(page.locator(".view:visible")).to_have_count(1)
         expect(page.locator("#map")).to_be_visible(visible=name == "Overview")
         assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), name
+        assert page.evaluate(UNREACHABLE_CELLS) == [], name
     page.set_viewport_size({"width": 1280, "height": 720})
 
 

@@ -120,6 +120,8 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
             ("topics", "GET", "/v1/topics", None),
             ("put", "PUT", "/v1/state/rooms/hall", b"\xff"),
             ("put", "PUT", "/v1/state/door?strong=true", b"1234"),
+            ("state_text", "PUT", "/v1/state-text?key=door&strong=true", b"1234"),
+            ("state_rows", "GET", "/v1/state-rows", None),
             ("value", "GET", "/v1/state/rooms/hall", None),
             ("value", "GET", "/v1/state/door?strong=true", None),
             ("counter", "POST", "/v1/counter/visits?add=3", None),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -79,3 +80,14 @@ def page_of_node(browser: Browser, home: Path, prepare: Callable[[AgentNetwork],
     with in_background(serve()) as link, opened(browser, viewport={"width": 360, "height": 740}) as window:
         window.goto(link.value)
         yield window
+
+
+class PageNode:
+    """Lets a test act on the node of ``page_of_node``, which gets ``attach`` as its ``prepare``."""
+
+    async def attach(self, network: AgentNetwork) -> None:
+        self.network = network
+        self._loop = asyncio.get_running_loop()
+
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE_MS / 1000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import signal
 from collections.abc import Callable, Iterator
@@ -16,6 +17,9 @@ from tests.support.etcds import Etcd, need_etcd
 from tests.tools.programs import NodeHere, Program, command, config_of, node_here, run_here, run_via_node
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.tables import MESSAGES_FILE
+from zmesh.tools.commands.state import get as state_get
+from zmesh.tools.framework.console import Console, Report
+from zmesh.tools.framework.context import CommandContext
 
 Run = Callable[..., tuple[int, bytes, str]]
 
@@ -73,20 +77,46 @@ def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zme
     assert told == "zmesh: the key 'photo' does not exist (use --strong for a key of state.strong())\n"
 
 
-def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
-    assert zmesh_run("state", "counter", "jobs", "--add", "5")[:2] == (0, b"5\n")
-    assert zmesh_run("state", "counter", "jobs", "--add", "-2")[:2] == (0, b"3\n")
+def test_counters_and_whatever_else_is_there_is_shown(home: Path, zmesh_run: Run) -> None:
+    assert run_via_node("state", "counter", "jobs", "--add", "5", home=home).stdout == b"5\n"
+    assert run_via_node("state", "counter", "jobs", "--add", "-2", home=home).stdout == b"3\n"
     assert zmesh_run("state", "get", "jobs") == (0, b"3\n", "")
-    zmesh_run("state", "put", "jobs/plan", "go home")
+    run_via_node("state", "put", "jobs/plan", "go home", home=home)
     assert zmesh_run("state", "list", "jobs")[1].decode().splitlines() == [
-        "jobs       counter    3",
-        "jobs/plan  versioned  go home",
+        "jobs       counter    -          by desk  3",
+        "jobs/plan  versioned  version 1  by desk  go home",
     ]
+    about = {"event": "value", "writer": "desk", "conflicts": 0}
     assert events(zmesh_run("state", "list", "jobs", "--json")) == [
-        {"event": "value", "key": "jobs", "kind": "counter", "value": 3},
-        {"event": "value", "key": "jobs/plan", "kind": "versioned", "payload": "go home", "encoding": "utf-8"},
+        about | {"key": "jobs", "kind": "counter", "value": 3, "version": None},
+        about | {"key": "jobs/plan", "kind": "versioned", "payload": "go home", "encoding": "utf-8", "version": 1},
     ]
     assert "does not hold a plain (versioned) value" in zmesh_run("state", "siblings", "jobs")[2]
+
+
+def test_packed_bytes_show_both_readings_but_reach_a_pipe_unchanged(home: Path, zmesh_run: Run) -> None:
+    for value, shown in (65, "A (as packed: 65)"), ({"id": 2**53 + 1}, '(as packed: {"id":9007199254740993})'):
+        run_via_node("state", "put", "packed", "-", home=home, stdin=zmesh.pack(value))
+        assert zmesh_run("state", "get", "packed") == (0, zmesh.pack(value), "")
+        for words in ("list",), ("siblings", "packed"), ("watch", "--count", "1"):
+            assert zmesh_run("state", *words)[1].decode().endswith(f"{shown}\n")
+
+
+def test_a_terminal_gets_the_packed_reading_below_the_bytes(home: Path) -> None:
+    async def get() -> Report:
+        async with zmesh.AgentNetwork(config_of(home, client=True)) as network:
+            await network.state.put("packed", zmesh.pack(65))
+            (report,) = [each async for each in state_get(CommandContext(network, 30.0, print), "packed", False)]
+            return report
+
+    class Terminal(io.TextIOWrapper):
+        def isatty(self) -> bool:
+            return True
+
+    screen = io.BytesIO()
+    with Terminal(screen, encoding="utf-8") as terminal:
+        Console(terminal, as_json=False, lost=print).report(asyncio.run(get()))
+        assert screen.getvalue().splitlines() == [b"A", b"(as packed: 65)"]
 
 
 async def _write_at_once(home: Path, key: str, *values: bytes) -> None:
@@ -131,7 +161,7 @@ def test_a_strong_key_is_found_with_or_without_the_flag(zmesh_run: Run) -> None:
     assert zmesh_run("state", "get", "boss") == (0, b"ann", "")
     assert zmesh_run("state", "list", "boss")[1].endswith(b"ann\n")
     assert zmesh_run("state", "watch", "bo", "--count", "1")[1].endswith(b"boss  ann\n")
-    assert zmesh_run("state", "list", "--strong")[:2] == (0, b"boss  strong  ann\n")
+    assert zmesh_run("state", "list", "--strong")[:2] == (0, b"boss  strong  version 1  -  ann\n")
     assert zmesh_run("state", "watch", "boss", "--strong", "--count", "1")[1].endswith(b"boss  ann\n")
     assert zmesh_run("state", "delete", "boss", "--strong")[:2] == (0, b"deleted\n")
     assert zmesh_run("state", "get", "boss", "--strong")[2].endswith(

@@ -1,5 +1,6 @@
 """Seeing messages in a shell: ``zmesh listen``, ``zmesh topics``, and what ``zmesh publish`` labels and replays."""
 
+import asyncio
 import json
 import os
 import re
@@ -11,7 +12,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.tools.programs import PATIENCE_S, Program, command, environment, node_here, run_via_node
+from tests.tools.programs import PATIENCE_S, Program, command, config_of, environment, node_here, run_via_node
 from zmesh import Encoding, pack
 from zmesh.frontend.summaries import summarize
 from zmesh.tools.cli import shell_parser
@@ -161,6 +162,20 @@ def test_a_listener_that_joins_by_itself_is_an_ordinary_subscriber_with_json(hom
 @pytest.mark.slow
 def values_of(output):
     return [event["value"] for event in map(json.loads, output.splitlines()) if "value" in event]
+
+
+def test_topics_lists_the_retained_values_of_a_publisher_that_has_ended(home):
+    async def publish():
+        async with zmesh.AgentNetwork(config_of(home, client=True)) as network:
+            await network.registry.wait_for_nodes(2)
+            await network.topic("valve").publish(18, key="night", retain=True)
+            await network.topic("valve").publish(22, key="day", retain=True)
+
+    asyncio.run(publish())
+    heading, row = (line.split() for line in output_of(home, "topics").splitlines())
+    assert (heading[-1], row[0], row[3], row[-1]) == ("RETAINED", "valve", "-", "2")
+    details = [line.split()[2:] for line in output_of(home, "topics", "valve").splitlines()[2:]]
+    assert details == [["key", "day", "22"], ["key", "night", "18"]]
 
 
 def test_the_shell_retains_and_clears_values(home):

@@ -12,6 +12,7 @@ declaration, so they cannot disagree. Long-lived responses, such as watches and 
 - ``jobs.py``: the operations on jobs.
 - ``dead_letters.py``: the operations on dead letters.
 - ``dashboard.py``: the dashboard, the operations that feed it, and ``/metrics``.
+- ``state_page.py``: the operations behind the dashboard's view of the shared state.
 - ``openapi.py``: adds each function of the mesh to the OpenAPI document.
 - ``sse.py``: streamed responses, and cancellation when the client disconnects.
 """

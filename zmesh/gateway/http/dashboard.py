@@ -30,7 +30,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.frontend.summaries import summarize
-from zmesh.frontend.topics import TopicListing, list_topics, observing
+from zmesh.frontend.topics import TopicListing, agent_name, list_topics, observing
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, json_response
@@ -59,6 +59,7 @@ PAGE_FILES: Final = (
     "overview.js",
     "nodes.js",
     "topics.js",
+    "state.js",
     "operations.js",
     "mesh.js",
     "routes.js",
@@ -228,7 +229,9 @@ class TopicParams(QueryParams, frozen=True):
 
 
 class TailParams(TopicParams, frozen=True):
-    last: Annotated[int, Meta(ge=0, le=1000, description="start with this many retained messages of each topic")] = 0
+    last: Annotated[
+        int, Meta(ge=0, le=1000, description="start with the retained values, and this many messages of a history")
+    ] = 0
 
 
 class TailMessage(Struct, frozen=True):
@@ -239,6 +242,9 @@ class TailMessage(Struct, frozen=True):
     from_node: str
     time_ms: int
     summary: str
+    from_agent: int
+    publisher: str  # The name of that agent.
+    retained: bool
 
 
 class TailBatch(Struct, frozen=True):
@@ -277,14 +283,19 @@ async def _tail_events(request: Request, params: TailParams) -> Events:
             if isinstance(item, AgentMessage):
                 sender = item.sender_node or gateway.network.node_id
                 summary = summarize(item.payload, item.encoding)
-                latest.append(TailMessage(item.group, item.key, sender, item.timestamp, summary))
+                name = agent_name(gateway.network, item.from_agent)
+                latest.append(
+                    TailMessage(
+                        item.group, item.key, sender, item.timestamp, summary, item.from_agent, name, item.retained
+                    )
+                )
             changed.set()
 
     agent = await gateway.network.register_agent(metadata={"kind": "gateway", "name": "dashboard"})
     try:
         async with contextlib.AsyncExitStack() as stack:
             items = await stack.enter_async_context(
-                observing(gateway.network, agent, [params.pattern], last=params.last)
+                observing(gateway.network, agent, [params.pattern], last=params.last, with_stored=params.last > 0)
             )
             collecting = gateway.tasks.spawn(collect(items))
             # These callbacks run in reverse order: the task is cancelled, and then awaited.

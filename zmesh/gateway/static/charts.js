@@ -1,6 +1,6 @@
 // Bar charts of 60 values: large ones with axes, and sparklines for tables. Line charts for the values of topics.
 
-import { element, reconcile, set, write } from "./elements.js";
+import { byIndex, element, reconcile, set, write } from "./elements.js";
 import { clock, known } from "./tables.js";
 
 const BARS = 60;
@@ -63,7 +63,7 @@ export function drawChart(figure, { title, headline, note, series, format, start
   const top = ceiling(Math.max(minTop, ...series.flatMap(({ values }) => values)));
   write(caption.children[0], title);
   set(svg, { "aria-label": `${title}: ${headline}, ${note}` });
-  [format(top), format(top / 2), "0"].forEach((label, index) => write(yAxis.children[index], label));
+  labelAxis(yAxis, [top, top / 2, 0], [(value) => (value ? format(value) : "0")]);
   [minuteOf(startMs), minuteOf(startMs + (BARS / 2) * MINUTE_MS), "now"].forEach((label, index) =>
     write(xAxis.children[index], label),
   );
@@ -88,22 +88,74 @@ export function drawChart(figure, { title, headline, note, series, format, start
   select(selected());
 }
 
-const precise = new Intl.NumberFormat(undefined, { maximumSignificantDigits: 8 });
-const rounded = new Intl.NumberFormat(undefined, { notation: "compact", maximumSignificantDigits: 4 });
+// -- line charts ----------------------------------------------------------------------------------------------------
 
-/** Update a `chart` with a line through points of [time in ms, value]. The axes span the points. */
-export function drawLine(figure, title, points) {
+export const MAX_LINES = 12; // page.css has six colours, each solid and dashed.
+
+const precise = new Intl.NumberFormat(undefined, { maximumSignificantDigits: 21 });
+const formatOf = (options) => new Intl.NumberFormat(undefined, options).format;
+const preciseClock = (ms) =>
+  new Date(ms).toLocaleTimeString(undefined, { hour: "numeric", minute: "2-digit", second: "2-digit", fractionalSecondDigits: 3 });
+
+const isExtreme = (value) => Math.abs(Number(value)) >= 1e21 || (value && Math.abs(Number(value)) < 1e-6);
+const exactly = (value) => (isExtreme(value) ? String(value) : precise.format(value));
+
+// The formats of an axis, from the shortest to the most exact.
+const TIME_FORMATS = [clock, preciseClock];
+const VALUE_FORMATS = [
+  formatOf({ notation: "compact", maximumSignificantDigits: 4 }),
+  ...[6, 8, 10, 12, 15].map((digits) => formatOf({ maximumSignificantDigits: digits })),
+  exactly,
+];
+const EXTREME_FORMATS = [...[4, 8, 12].map((digits) => formatOf({ notation: "scientific", maximumSignificantDigits: digits })), String];
+
+/** Label both ends and the middle of an axis, in the first format that tells them apart. No label is repeated. */
+function labelAxis(axis, [first, middle, last], formats) {
+  const choices = formats.map((format) => [first, middle, last].map((value) => format(value)));
+  let labels = choices.find((each) => new Set(each).size === 3) ?? choices.at(-1).with(1, "");
+  if (labels[0] === labels[2]) labels = ["", labels[0], ""];
+  labels.forEach((label, index) => write(axis.children[index], label));
+}
+
+/** The range of some values, which may be BigInts. `share(value)` is 0 at its low end, and 1 at its high end. */
+function rangeOf(values) {
+  const isExact = values.some((value) => typeof value === "bigint") && values.every((value) => Number.isInteger(Number(value)));
+  const convert = isExact ? BigInt : Number;
+  const low = convert(values.reduce((one, other) => (other < one ? other : one)));
+  const high = convert(values.reduce((one, other) => (other > one ? other : one)));
+  const share = (value) => (high > low ? Number(convert(value) - low) / Number(high - low) || 0 : 0.5);
+  if (!isExact) return { low, high, middle: low / 2 + high / 2, share };
+  // A rounded middle would be visibly off in a short range. It then repeats an end, and so gets no label.
+  const isOff = (high - low) % 2n && high - low < 100n;
+  return { low, high, middle: isOff ? low : (low + high) / 2n, share };
+}
+
+/** Update a `chart` with lines of { name, points }. A point is { ms, value, run }, and a line breaks where `run` changes. */
+export function drawLines(figure, title, lines) {
   const [caption, yAxis, svg, xAxis] = figure.children;
-  points.sort((one, other) => one[0] - other[0]);
-  const values = points.map(([, value]) => value);
-  const [low, high] = [Math.min(...values), Math.max(...values)];
-  const [start, end] = [points[0][0], points.at(-1)[0]];
-  const share = (value, from, to) => (to > from ? (value - from) / (to - from) || 0 : 0.5);
-  const line = points.map(([ms, value]) => `${BARS * share(ms, start, end)} ${100 - 100 * share(value, low, high)}`);
-  const texts = [title, precise.format(values.at(-1)), `from ${precise.format(low)} to ${precise.format(high)}`];
+  for (const { points } of lines) points.sort((one, other) => one.ms - other.ms);
+  const all = lines.flatMap(({ points }) => points);
+  const x = rangeOf(all.map(({ ms }) => ms));
+  const y = rangeOf(all.map(({ value }) => value));
+  const latest = ({ points }) => exactly(points.at(-1).value);
+  const headline = lines.length === 1 ? latest(lines[0]) : `${lines.length} publishers`;
+  const texts = [title, headline, `from ${exactly(y.low)} to ${exactly(y.high)}`];
   texts.forEach((label, index) => write(caption.children[index], label));
-  [high, (high + low) / 2, low].forEach((value, index) => write(yAxis.children[index], rounded.format(value)));
-  [start, (start + end) / 2, end].forEach((ms, index) => write(xAxis.children[index], clock(ms)));
+  labelAxis(yAxis, [y.high, y.middle, y.low], [y.low, y.high].some(isExtreme) ? EXTREME_FORMATS : VALUE_FORMATS);
+  labelAxis(xAxis, [x.low, x.middle, x.high], TIME_FORMATS);
   set(svg, { "aria-label": texts.join(", "), class: "line" });
-  set(svg.firstChild ?? svg.appendChild(element("svg:path")), { d: `M${line.join("L")}h0` });
+
+  const style = (index) => ({ "data-colour": index % 6, "data-dashed": index >= 6 });
+  const step = ({ ms, value, run }, index, points) => {
+    const position = `${BARS * x.share(ms)} ${100 - 100 * y.share(value)}`;
+    return points[index - 1]?.run === run ? `L${position}` : `M${position}h0`;
+  };
+  reconcile(svg, lines, byIndex, () => element("svg:path"), (path, line) =>
+    set(path, { d: line.points.map(step).join(""), ...style(lines.indexOf(line)) }),
+  );
+  const legend = figure.querySelector(".legend") ?? figure.appendChild(element("p", { class: "legend note" }));
+  reconcile(legend, lines, byIndex, () => element("span"), (entry, line) => {
+    set(entry, style(lines.indexOf(line)));
+    write(entry, `${line.name}: ${latest(line)}`);
+  });
 }

@@ -28,6 +28,21 @@ export function write(target, text) {
   if (target.textContent !== shown) target.textContent = shown;
 }
 
+// `JSON.stringify` writes a BigInt with all its digits, in browsers that have `JSON.rawJSON`.
+BigInt.prototype.toJSON = function () {
+  return JSON.rawJSON?.(String(this)) ?? String(this);
+};
+
+const LONG_INTEGER = /(?<![.\d])\d{16}/;
+
+function exact(_key, value, context) {
+  const isRounded = typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source);
+  return isRounded ? BigInt(context.source) : value;
+}
+
+/** Like `JSON.parse`, but an integer that a number would round becomes a BigInt. A reviver is slow, so most JSON gets none. */
+export const parsed = (json) => JSON.parse(json, LONG_INTEGER.test(json) ? exact : undefined);
+
 const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\]|\{\}|[[\]{},:]/g;
 const MOST_INDENTED = 20; // levels
 

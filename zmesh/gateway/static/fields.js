@@ -2,7 +2,7 @@
 //
 // A field gives JSON as text. What people type never becomes a number of JavaScript, which would round it.
 
-import { element, indented, set, write } from "./elements.js";
+import { element, indented, parsed, set, write } from "./elements.js";
 
 const MOST_LEVELS = 4; // of a type in words, and of an example
 const FORMATS = {
@@ -17,24 +17,16 @@ const FORMATS = {
 const BRACKETED_TEXT = /^(\[[^\]["\n]*\] *[\w(]|\{+ *\w+ *\})/; // as in "[INFO] started" or "{name} is here"
 const LIMITS = { minimum: "from", exclusiveMinimum: "above", maximum: "up to", exclusiveMaximum: "below" };
 
-/** Large integers stay exact for `JSON.stringify`, in browsers that have `JSON.rawJSON`. */
-function exact(value, context) {
-  const isRounded = Number.isInteger(value) && !Number.isSafeInteger(value);
-  return isRounded && context ? JSON.rawJSON(context.source) : value;
-}
-
-export function parsed(json) {
-  return JSON.parse(json, (_, value, context) => exact(value, context));
-}
-
 /** A copy of a schema in which each `$ref` has the keywords of its definition. It may be cyclic. */
 export function linked(schema) {
   if (!schema?.$defs) return schema;
   const references = [];
-  const copy = JSON.parse(JSON.stringify(schema), (_, part, context) => {
+  const collect = (part) => {
     if (typeof part?.$ref === "string") references.push(part);
-    return exact(part, context);
-  });
+    if (part && typeof part === "object") Object.values(part).forEach(collect);
+  };
+  const copy = parsed(JSON.stringify(schema));
+  collect(copy);
   const { $defs: definitions } = copy;
   delete copy.$defs;
   for (const reference of references) {

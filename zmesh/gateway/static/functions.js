@@ -3,8 +3,8 @@
 import { CallForm } from "./call.js";
 import { chart, drawChart, sparkline } from "./charts.js";
 import { $, byIndex, element, reconcile, set, write, writeFacts, writeOrHide } from "./elements.js";
-import { linked, parsed, typeInWords } from "./fields.js";
-import { read, readIfAllowed, readText } from "./gateway.js";
+import { linked, typeInWords } from "./fields.js";
+import { read, readIfAllowed } from "./gateway.js";
 import { fillJobs, nextRun } from "./jobs.js";
 import { compareNames, groupBy, oneLine, sum } from "./mesh.js";
 import { fillAgents, nodeLink } from "./nodes.js";
@@ -115,10 +115,10 @@ export const functionPage = {
 
   async load({ parts: [, name], filters }) {
     const [functions, histories] = await Promise.all([
-      readText("v1/functions"),
+      read("v1/functions"),
       read(`v1/function-history${queryOf({ function: name })}`),
     ]);
-    const info = parsed(functions).find((each) => each.name === name);
+    const info = functions.find((each) => each.name === name);
     const hasJobs = info?.durable || histories.some((each) => each.kind === "jobs");
     const missing = histories[0]?.missing_nodes.slice(0, 10).join(", ");
     const incomplete =

@@ -1,5 +1,7 @@
 // Requests to the gateway that serves the dashboard. Paths are relative, so a reverse proxy may add a prefix.
 
+import { parsed } from "./elements.js";
+
 let token = "";
 let onRejected = () => {};
 let reads = new AbortController();
@@ -52,7 +54,7 @@ export async function readText(path) {
   }
 }
 
-export const read = async (path) => JSON.parse(await readText(path));
+export const read = async (path) => parsed(await readText(path));
 
 /** Like `read`, but null if the token lacks the permission. */
 export const readIfAllowed = (path) => read(path).catch((error) => (isRefusal(error) ? null : Promise.reject(error)));

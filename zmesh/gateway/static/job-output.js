@@ -1,7 +1,6 @@
 // The output of a job, as it is emitted. The strings of one step are joined, so that tokens read as text.
 
-import { $, byIndex, element, reconcile, write, writeOrHide } from "./elements.js";
-import { parsed } from "./fields.js";
+import { $, byIndex, element, parsed, reconcile, write, writeOrHide } from "./elements.js";
 import { events, isRefusal } from "./gateway.js";
 import { hasEnded } from "./jobs.js";
 

@@ -1,8 +1,8 @@
 // The page of one job: its status, question, traceback, timeline, attempts, children, log and data.
 
 import { runOnce } from "./actions.js";
-import { $, byIndex, element, reconcile, valueInWords, write, writeFacts, writeOrHide } from "./elements.js";
-import { Field, fieldsOf, linked, objectOf, parsed, valuesIn } from "./fields.js";
+import { $, byIndex, element, parsed, reconcile, valueInWords, write, writeFacts, writeOrHide } from "./elements.js";
+import { Field, fieldsOf, linked, objectOf, valuesIn } from "./fields.js";
 import { call, isRefusal, now, read, readIfAllowed, readText } from "./gateway.js";
 import { JobOutput } from "./job-output.js";
 import { RETRYABLE, STATES, activityOf, errorOf, fillJobs, hasEnded, jobBadge } from "./jobs.js";
@@ -54,7 +54,7 @@ export class JobPage {
     shown.path = `v1/jobs/${encodeURIComponent(name)}/${encodeURIComponent(id)}`;
     write($("job-title"), id);
     if (shown.isActing) return;
-    const job = parsed(await readText(shown.path));
+    const job = await read(shown.path);
     const phase = [job.state, job.starts, job.question_number].join();
     if (shown.phase !== phase || Date.now() >= shown.detailsDue) {
       await this.#loadDetails(job);

@@ -1,4 +1,4 @@
-// The smaller views: raw requests, shared state, leaders, incidents and the audit log.
+// The smaller views: raw requests, leaders, incidents and the audit log.
 
 import { runOnce } from "./actions.js";
 import { $, element, indented, reconcile, tracebackOf, write } from "./elements.js";
@@ -8,7 +8,6 @@ import { nodeLink } from "./nodes.js";
 import {
   MAX_ROWS,
   amount,
-  button,
   fill,
   fullness,
   known,
@@ -95,61 +94,6 @@ $("send").addEventListener("click", () => $("question").reportValidity() && post
 $("payload").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) $("question").requestSubmit();
 });
-
-// -- shared state ---------------------------------------------------------------------------------------------------
-
-export const stateList = { load: loadState };
-
-const value = (each) =>
-  each.encoding === "base64"
-    ? `${plural(atob(each.payload).length, "byte")} of binary data`
-    : (each.payload ?? JSON.stringify(each.value));
-
-async function loadState() {
-  const found = await read(
-    `v1/state?${new URLSearchParams({ prefix: $("prefix").value, strong: $("strong").checked })}`,
-  );
-  fill(
-    $("state").querySelector("table"),
-    found,
-    (each) => `${each.key} ${each.kind}`,
-    [
-      (cell, each) => (each.encoding === "utf-8" ? editable : text((one) => one.key))(cell, each),
-      text((each) => each.kind),
-      text(value),
-    ],
-    "There are no such keys.",
-  );
-}
-
-const editable = button(
-  (each) => each.key,
-  (each) => `Change ${each.key}`,
-  (each) => {
-    $("key").value = each.key;
-    $("value").value = each.payload;
-    $("value").focus();
-  },
-  "name",
-);
-
-$("writing").addEventListener("submit", (event) => {
-  event.preventDefault();
-  runOnce($("writing").querySelectorAll("button"), writeState);
-});
-
-async function writeState() {
-  const problem = $("writing-error");
-  const path = `v1/state/${encodeURIComponent($("key").value)}?strong=${$("strong").checked}`;
-  try {
-    await call(path, { method: "PUT", body: $("value").value });
-    $("writing").reset();
-    write(problem, "");
-    await loadState();
-  } catch (error) {
-    write(problem, error.message);
-  }
-}
 
 // -- leaders --------------------------------------------------------------------------------------------------------
 

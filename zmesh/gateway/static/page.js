@@ -4,14 +4,14 @@
 // `textContent` and attributes, and the Content-Security-Policy allows no other scripts than the gateway's.
 
 import { deadLetterList } from "./dead-letters.js";
-import { $, set, write, writeOrHide } from "./elements.js";
+import { $, parsed, set, write, writeOrHide } from "./elements.js";
 import { functionList, functionPage } from "./functions.js";
 import { abortReads, currentToken, events, isRefusal, setClock, useToken } from "./gateway.js";
 import { JobPage } from "./job.js";
 import { jobList, scheduleList } from "./jobs.js";
 import { concernsOf, meshOf, partitionWarning } from "./mesh.js";
 import { agentList, nodeList, nodePage, rememberRates } from "./nodes.js";
-import { auditLog, incidentList, leaderList, requestForm, stateList } from "./operations.js";
+import { auditLog, incidentList, leaderList, requestForm } from "./operations.js";
 import { overview } from "./overview.js";
 import { currentRoute, href, tokenIn, withFilters } from "./routes.js";
 import {
@@ -23,6 +23,7 @@ import {
   storedToken,
   takeNotice,
 } from "./session.js";
+import { stateList } from "./state.js";
 import { clock, plural } from "./tables.js";
 import { TopicPage, topicList } from "./topics.js";
 
@@ -190,7 +191,7 @@ async function follow() {
     try {
       for await (const [name, data] of events("v1/live", { signal })) {
         if (name === "error") throw new Error(JSON.parse(data).text);
-        if (name === "mesh") receive(JSON.parse(data));
+        if (name === "mesh") receive(parsed(data));
       }
     } catch (error) {
       if (signal.aborted) return;

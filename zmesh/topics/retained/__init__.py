@@ -11,5 +11,6 @@ for shared state. A node imports this package when it first needs it.
 - ``server``: reads and writes the registers in the weak store.
 - ``writer``: conflates and writes the values that this node publishes.
 - ``merger``: merges the stored values with the events that one agent receives.
+- ``listing``: counts and reads the stored values for operators.
 - ``service``: ``RetainedValues``, which connects these parts.
 """

@@ -24,6 +24,8 @@ KEY_PREFIX: Final = f"{RESERVED_KEYS}retained/"
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 # A request or a reply ends with the value that reaches this size.
 PAGE_BYTES: Final = 256 * 1024
+# A reply counts the values of at most this many topics.
+MAX_COUNTED_TOPICS: Final = 2000
 # A value's fields other than its topic, key and payload take at most about this much.
 FIELD_BYTES: Final = 64
 # A value with a short ttl may expire between two polls, which would leave a subscriber with the event that the value
@@ -120,8 +122,16 @@ def clock_request(request_id: int) -> ReadValues:
     return ReadValues(request_id, pattern=">", cursors={})
 
 
+class CountValues(Struct, array_like=True, frozen=True, tag=4):
+    """Asks how many values each topic in these shards has, for the topics that match a pattern."""
+
+    request_id: Count
+    pattern: _Topic
+    shards: Annotated[list[_Shard], Meta(max_length=SHARDS)]
+
+
 class ServerReply(Struct, array_like=True, frozen=True, tag=2):
-    """Confirms that a write is on the server's disk, or has one page of a read."""
+    """Confirms that a write is on the server's disk, or has one page of a read, or the numbers of values."""
 
     request_id: Count
     now_ms: _Milliseconds
@@ -132,6 +142,7 @@ class ServerReply(Struct, array_like=True, frozen=True, tag=2):
     # These are the cursors that have advanced.
     cursors: dict[_Shard, Count] = {}
     has_more: bool = False
+    counts: dict[_Topic, Count] = {}
 
 
 class ValuesSuperseded(Struct, array_like=True, frozen=True, tag=3):
@@ -141,7 +152,8 @@ class ValuesSuperseded(Struct, array_like=True, frozen=True, tag=3):
     values: list[tuple[_Topic, _Key, Count]]
 
 
-RetainedServiceMessage = WriteValues | ReadValues | ServerReply | ValuesSuperseded
+ServerRequest = WriteValues | ReadValues | CountValues
+RetainedServiceMessage = ServerRequest | ServerReply | ValuesSuperseded
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_value: Final = msgspec.msgpack.Decoder(RetainedValue).decode

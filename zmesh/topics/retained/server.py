@@ -11,6 +11,7 @@ publisher's clock, and ``store_now_ms`` by the clock with which this node's weak
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import reduce
@@ -35,12 +36,15 @@ from zmesh.topics.retained.messages import (
     CLOCK_TOLERANCE_US,
     CORRECTION_MS,
     KEY_PREFIX,
+    MAX_COUNTED_TOPICS,
     MAX_MILLISECONDS,
     PAGE_BYTES,
+    CountValues,
     ReadValues,
     RegisterId,
     RetainedValue,
     ServerReply,
+    ServerRequest,
     ValuesSuperseded,
     WriteValues,
     decode_value,
@@ -176,9 +180,9 @@ class RetainedServer:
         # Positions begin at the node's start time, so that a cursor from its previous process precedes all of them.
         self._positions = count(self._runtime.incarnation * 1000)
         self._open_requests = 0
-        channel.receivers[WriteValues] = channel.receivers[ReadValues] = self._receive
+        channel.receivers |= dict.fromkeys((WriteValues, ReadValues, CountValues), self._receive)
 
-    def _receive(self, node_id: str, request: WriteValues | ReadValues) -> None:
+    def _receive(self, node_id: str, request: ServerRequest) -> None:
         may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
         is_available = not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS
         if isinstance(request, ReadValues) and request.is_clock_request:
@@ -189,14 +193,16 @@ class RetainedServer:
         else:
             self._channel.send(node_id, self._refusal(request))
 
-    def _refusal(self, request: WriteValues | ReadValues) -> ServerReply:
+    def _refusal(self, request: ServerRequest) -> ServerReply:
         return ServerReply(request.request_id, self._runtime.wall_ms(), is_refused=True)
 
-    async def _answer(self, node_id: str, request: WriteValues | ReadValues) -> None:
+    async def _answer(self, node_id: str, request: ServerRequest) -> None:
         try:
             await self._clock.synchronize()
             if isinstance(request, WriteValues):
                 reply = await self._write(node_id, request)
+            elif isinstance(request, CountValues):
+                reply = await self._count(node_id, request)
             else:
                 reply = await self._read(node_id, request)
         except NetworkError:  # The store reports its own faults.
@@ -258,14 +264,31 @@ class RetainedServer:
                 cursors[shard_number] = position
                 if matches(request.pattern, stored.topic):
                     value = self._with_corrected_ttl(shard_number, stored, now_ms)
-                    is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
                     # A value that has only just expired is still served, to replace a subscriber's older event.
-                    is_served = value.is_alive(now_ms - CORRECTION_MS) and not is_revoked
-                    if not is_served:
+                    if not self._is_served(value, now_ms - CORRECTION_MS):
                         value = replace(value, payload=b"")
                     values.append(value)
                     size += value.size
         return ServerReply(request.request_id, now_ms, values=values, cursors=cursors)
+
+    def _is_served(self, value: RetainedValue, at_ms: int) -> bool:
+        is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
+        return value.is_alive(at_ms) and not is_revoked
+
+    async def _count(self, node_id: str, request: CountValues) -> ServerReply:
+        """Count the values of each matching topic that the node may watch."""
+        await self._update_indexes(request.shards)
+        await self._include_writes_of(node_id, request.shards)
+        now_ms = self._clock.now_us() // 1000
+        counts: Counter[str] = Counter()
+        for shard_number in request.shards:
+            for _, stored in self._indexes[shard_number].registers.values():
+                is_wanted = stored.topic in counts or matches(request.pattern, stored.topic)
+                if is_wanted and self._is_served(self._with_corrected_ttl(shard_number, stored, now_ms), now_ms):
+                    counts[stored.topic] += 1
+        topics = sorted(topic for topic in counts if self._runtime.access.may(node_id, Act.WATCH, topic))
+        listed = {topic: counts[topic] for topic in topics[:MAX_COUNTED_TOPICS]}
+        return ServerReply(request.request_id, now_ms, has_more=len(listed) < len(topics), counts=listed)
 
     async def _include_writes_of(self, reader: str, shard_numbers: Iterable[int]) -> None:
         """Before a first read, merge what a reader that has just returned has on its disk.

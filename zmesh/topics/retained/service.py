@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 from zmesh.messaging.validation import checked_group
 from zmesh.node_interface import NodeParts
 from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.listing import RetainedListing
 from zmesh.topics.retained.merger import RetainedMerger
 from zmesh.topics.retained.server import RetainedServer
 from zmesh.topics.retained.writer import RetainedWriter
@@ -64,6 +65,12 @@ class RetainedValues:
                 self._node.plane.runtime.loop.call_later(MEMORY_FIRST_S, joined.set)
             else:
                 joined.set()
+
+    async def listing(self, pattern: str, timeout_s: float) -> RetainedListing:
+        """Ask the servers what they have stored for a topic or a wildcard. Raises ``UsageError``."""
+        listing = RetainedListing(self.channel, checked_group(pattern))
+        await listing.collect(timeout_s)
+        return listing
 
     def unfollow(self, agent_id: int, pattern: str) -> None:
         merger = self._mergers.get(agent_id)
