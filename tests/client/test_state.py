@@ -44,6 +44,12 @@ def test_typed_key_is_written_read_watched_and_deleted_at_every_level(api):
             assert key.get() is next(watch) is None
 
 
+def test_items_returns_all_values_with_a_prefix(api):
+    for key in "b", "a/2", "a/1":
+        api.state.put(key, key.encode())
+    assert list(api.state.items("a/").items()) == [("a/1", b"a/1"), ("a/2", b"a/2")]
+
+
 def test_counters_flags_registers_sets_and_maps(api):
     state = api.state
     state.counter("visits").add()

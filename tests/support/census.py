@@ -4,7 +4,8 @@ import gc
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from types import FrameType
 
 from zmesh.base.bounded import BoundedCache, BoundedTable
 
@@ -120,3 +121,19 @@ def blocks_kept_by(write: Callable[[int], object], count: int = 1000) -> int:
         gc.collect()
         blocks.append(sys.getallocatedblocks())
     return blocks[1] - blocks[0]
+
+
+@contextmanager
+def counted_calls() -> Iterator[list[str]]:
+    """Yield a list that gets the name of each Python function that this thread calls or resumes during the block."""
+    names: list[str] = []
+
+    def record(frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call":
+            names.append(frame.f_code.co_qualname)
+
+    sys.setprofile(record)
+    try:
+        yield names
+    finally:
+        sys.setprofile(None)

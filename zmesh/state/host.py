@@ -18,6 +18,7 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.api.codec import CodecFactory
+from zmesh.state.api.retries import RetryQueue, TaskSignal
 from zmesh.state.causal_history import CausalAnnouncer, CausalPast
 from zmesh.state.channel import Channel, Service
 from zmesh.state.consistency import Causal, Eventual, Level, Quorum, Strong
@@ -130,7 +131,11 @@ class StateHost:
         eventual = Eventual(weak, versioned)
         quorum = Quorum(weak, versioned, runtime.node_id, runtime.incarnation)
         strong = Strong(raft_store, self.strong.members)
-        names = StrongNames(weak, Markers(weak, self.notices), versioned, sealed, eventual, quorum, strong)
+        jitter = random.Random(f"{runtime.node_id} {runtime.incarnation} retries").random
+        # A transaction's function may write a strong name, so the two must not wait in one queue.
+        turns = RetryQueue(TaskSignal, jitter)
+        retries = RetryQueue(TaskSignal, jitter)
+        names = StrongNames(weak, Markers(weak, self.notices), versioned, sealed, eventual, quorum, strong, turns)
         levels: dict[ConsistencyLevel, Level] = {
             ConsistencyLevel.EVENTUAL: eventual,
             ConsistencyLevel.CAUSAL: Causal(weak, versioned, self.past, announcer, self._lost_writes),
@@ -138,7 +143,7 @@ class StateHost:
             ConsistencyLevel.STRONG: names,
         }
         watches = KeyWatches(weak, raft_store, names, Tasks(runtime.incidents))
-        return LocalState(weak, raft_store, versioned, levels, names, watches, sealed, initial_sync)
+        return LocalState(weak, raft_store, versioned, levels, names, watches, sealed, initial_sync, retries)
 
     def _announce_epoch(self) -> None:
         """Announce in this node's record whether it is one of the few nodes that store the shards of a large mesh.

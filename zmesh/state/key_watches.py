@@ -22,7 +22,7 @@ from zmesh.state.api.strong_keys import KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout
 from zmesh.state.markers import Markers
 from zmesh.state.protocol.causal_context import Dot
-from zmesh.state.protocol.crdt import ItemKind
+from zmesh.state.protocol.crdt import ItemKind, Items
 from zmesh.state.protocol.kv_store import Get, Range, Read
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.strong_names import StrongNames
@@ -77,16 +77,26 @@ class KeyWatches:
         for use in store.uses:
             store.provisional.record_listing(use, prefix)
         # Keys are spread over all shards, so each of them must be readable here.
-        await asyncio.gather(*map(store.readable, store.uses))
-        # ``shows`` leaves out zmesh's own keys, as well as those that the policy hides.
-        stored = [key for key in store.keys(prefix) if self.kinds(key) and store.access_check.shows(key)]
-        fingerprints = await self._fingerprints(stored)
+        await asyncio.gather(*(store.readable(use) for use in store.uses if store.readable_now(use) is None))
+        now_ms = store.ttls.now_ms()
+        stored = []
+        marked = []
+        for use in store.uses:
+            shard = store.shard(use)
+            for key in shard.keys_under(prefix):
+                kinds = _kinds_in(shard.items(key), now_ms)
+                # ``shows`` leaves out zmesh's own keys, as well as those that the policy hides.
+                if kinds and store.access_check.shows(key):
+                    stored.append(key)
+                    if ItemKind.MARKER in kinds:
+                        marked.append(key)
+        stored.sort()
+        fingerprints = await self._fingerprints(sorted(marked))
         return [key for key in stored if fingerprints.get(key) != _ABSENT], fingerprints
 
     def kinds(self, key: str) -> list[ItemKind]:
         """Return the data types, such as counter or set, that are stored under a key. Normally there is at most one."""
-        now_ms = self._weak.ttls.now_ms()
-        return sorted({item.kind for item in self._markers.items_of(key).values() if item.is_alive(now_ms)})
+        return sorted(_kinds_in(self._markers.items_of(key), self._weak.ttls.now_ms()))
 
     def writers(self, key: str) -> dict[str, list[str]]:
         """Return the nodes that have written a key's present items, by the name of the data type, the latest last."""
@@ -256,6 +266,10 @@ class KeyWatches:
         finally:
             use.watchers -= 1
             watchers.remove(key, event)
+
+
+def _kinds_in(items: Items, now_ms: int) -> set[ItemKind]:
+    return {item.kind for item in items.values() if item.is_alive(now_ms)}
 
 
 def _data_of(state: DistributedState | None) -> bytes | None:

@@ -8,6 +8,7 @@ like, a shard holds *versioned* values: the plain bytes of ``put`` and ``get``, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -15,10 +16,11 @@ from msgspec.structs import replace
 from zmesh.base.model import RESERVED_KEYS, ConsistencyLevel, DistributedState, check_state_key
 from zmesh.errors import ConcurrentWrites, Refused
 from zmesh.registry.initial_sync import InitialSync
+from zmesh.security.crypto.sealing import is_sealed
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.basis import Basis
 from zmesh.state.api.codec import converted
-from zmesh.state.api.retries import RetryQueue, TaskSignal
+from zmesh.state.api.retries import RetryQueue
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.consistency import Causal, CausalCrdt, Level
 from zmesh.state.key_watches import KeyWatches
@@ -28,7 +30,7 @@ from zmesh.state.sealed_values import SealedValues
 from zmesh.state.strong.store import StrongStore, limit_waits
 from zmesh.state.strong_names import StrongNames
 from zmesh.state.values import LocalCrdt
-from zmesh.state.versioned import Versioned
+from zmesh.state.versioned import Versioned, data_of
 from zmesh.state.weak.store import WeakStore
 
 
@@ -53,13 +55,14 @@ class LocalState:
         watches: KeyWatches,
         sealed: SealedValues,
         initial_sync: InitialSync,
+        retries: RetryQueue,
     ) -> None:
         self.weak = weak
         self.strong = strong
         self.versioned = versioned
         self.watches = watches
         self.initial_sync = initial_sync
-        self.retries = RetryQueue(TaskSignal)
+        self.retries = retries
         self._pacer = weak.pacer
         self._levels = levels
         self._names = names
@@ -209,6 +212,35 @@ class LocalState:
 
     async def keys(self, prefix: str) -> list[str]:
         return await self.watches.keys(prefix)
+
+    async def items(self, prefix: str) -> dict[str, bytes]:
+        values = {}
+        for key in await self.watches.keys(prefix):
+            # A key that this node may not read, or that is sealed for other nodes, is left out.
+            with suppress(Refused):
+                if self._pacer.must_yield((key, None), is_write=False):
+                    await self._pacer.pause()
+                data = self.plain_data_now(key)
+                if data is not None:
+                    values[key] = data
+                elif found := await self.get(key, ConsistencyLevel.EVENTUAL, TIMEOUT_S):
+                    values[key] = found.data
+        return values
+
+    def plain_data_now(self, key: str) -> bytes | None:
+        """Return a key's data if it is one unsealed value that can be read at once, or else None. Raises ``Refused``.
+
+        This is the fast path of listings: unlike ``get``, it builds no ``DistributedState``.
+        """
+        self.weak.access_check.check(Act.READ, key)
+        shard = self.weak.readable_now(self.weak.use_of(key), (key, None))
+        if shard is None or len(items := shard.items(key)) != 1:
+            return None
+        (item,) = items.values()
+        if item.kind is not ItemKind.VERSIONED or not item.is_alive(self.weak.ttls.now_ms()):
+            return None
+        data = data_of(item)
+        return None if is_sealed(data) else data
 
     def watch(self, prefix: str, timeout: WatchTimeout) -> AsyncGenerator[str]:
         return limit_waits(self.watches.changed_keys(prefix), timeout)

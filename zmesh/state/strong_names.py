@@ -38,7 +38,7 @@ from zmesh.errors import (
 )
 from zmesh.security.crypto.sealing import MAGIC, SIGNATURE_BYTES, is_sealed
 from zmesh.state.api.basis import REVISION, Basis
-from zmesh.state.api.retries import Conflict, RetryQueue, TaskSignal
+from zmesh.state.api.retries import Conflict, RetryQueue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.consistency import Eventual, Level, Quorum, Strong
 from zmesh.state.markers import KeyIsStrong, Markers, readers_in
@@ -72,6 +72,7 @@ class StrongNames:
         eventual: Eventual,
         quorum: Quorum,
         strong: Strong,
+        turns: RetryQueue,
     ) -> None:
         self._store = store
         self._versioned = versioned
@@ -79,7 +80,8 @@ class StrongNames:
         self._eventual = eventual
         self._quorum = quorum
         self._strong = strong
-        self._turns = RetryQueue(TaskSignal)
+        self._turns = turns
+        self._clock = asyncio.get_running_loop().time
         self.markers = markers
 
     def _local_copy(self, key: str) -> Shard:
@@ -182,19 +184,24 @@ class StrongNames:
         # Only an update that expects no value in the Raft store depends on the weak values.
         await self._eventual.readable_copy(key, timeout_s, is_overwrite=basis.revision != 0)
         attempt = partial(self._attempt, state, basis, ttl_s, timeout_s)
-        written = None
-        if self.markers.of(key) and ttl_s is None:
-            written = await attempt()
-        # Writes that need a new marker, or have failed once, take turns. In a burst they would disturb each other.
-        while written is None:
-            written = await self._turns.run(Conflict(reads=(key,), writes=(key,), duration_s=0.0), attempt)
-        return written
+        conflicts = 0
+        while True:
+            # Writes that need a new marker, or have failed once, take turns. In a burst they would disturb each other.
+            if conflicts or ttl_s is not None or not self.markers.of(key):
+                outcome = await self._turns.run(Conflict(reads=(key,), writes=(key,), duration_s=0.0), attempt)
+            else:
+                outcome = await attempt()
+            if not isinstance(outcome, Conflict):
+                return outcome
+            conflicts += 1
+            await self._turns.back_off(conflicts, outcome.duration_s)
 
     async def _attempt(
         self, state: DistributedState, basis: Basis, ttl_s: float | None, timeout_s: float
-    ) -> DistributedState | None:
-        """Read the previous value, and write the new one. Returns None if the key has changed in between."""
+    ) -> DistributedState | Conflict:
+        """Read the previous value, and write the new one, unless the key has changed in between."""
         key = state.state_id
+        began_at = self._clock()
         previous = None
         conditions: tuple[Compare, ...] = ()
         if basis.revision is not None:
@@ -204,7 +211,8 @@ class StrongNames:
         elif self._store.access_check.may_read(key):
             previous = await self._strong.item(key, timeout_s)
             conditions = _is_alike(key, previous)
-        return await self._write(state, previous, conditions, ttl_s, timeout_s)
+        written = await self._write(state, previous, conditions, ttl_s, timeout_s)
+        return written or Conflict(reads=(key,), writes=(key,), duration_s=self._clock() - began_at)
 
     async def _check_update(
         self, state: DistributedState, basis: Basis, previous: KeyValue | None, timeout_s: float

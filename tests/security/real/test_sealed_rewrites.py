@@ -118,3 +118,13 @@ async def test_a_node_that_may_not_read_the_key_keeps_its_seal(home: Path) -> No
             await keypad.state.put(key, SECRET, consistency=level)
             assert (await desk.state.get(key, consistency=level)).data == SECRET
         assert found_on_disk(home) == []
+
+
+@in_loop
+async def test_items_opens_sealed_values_and_leaves_out_those_of_other_nodes(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        desk, lamp = await mesh.node("desk"), await mesh.node("lamp")
+        await desk.state.put("door", SECRET, readers=["desk"], consistency=QUORUM)
+        await lamp.state.put("light", b"on", consistency=QUORUM)
+        assert await desk.state.items() == {"door": SECRET, "light": b"on"}
+        assert await lamp.state.items() == {"light": b"on"}

@@ -137,6 +137,7 @@ class Op(enum.StrEnum):
     STATE_DELETE = "state.delete", _STATE_WRITE
     STATE_SIBLINGS = "state.siblings", _STATE_READ
     STATE_KEYS = "state.keys", _STATE_READ
+    STATE_ITEMS = "state.items", _STATE_READ
     STATE_WATCH = "state.watch", _STATE_WATCH._replace(window=MAX_WINDOW_ITEMS)
     STATE_WATCH_KEY = "state.watch_key", _STATE_WATCH
     CRDT_READ = "state.crdt.read", _STATE_READ

@@ -8,7 +8,7 @@ writes are resolved. ``ttl_s`` is how long a write lasts; None means forever.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any, Generic, Protocol
 
@@ -17,6 +17,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.state.api.codec import UNTYPED, VALUE_BYTES, T, ValueCodec, converted, encode_value
 from zmesh.state.api.timeouts import WatchTimeout
+from zmesh.state.api.watched_parts import PartsDelta, WatchedMap, WatchedSet
 from zmesh.state.protocol.crdt import MAX_SUM
 
 
@@ -26,7 +27,8 @@ class CrdtBackend(Protocol):
     async def read(self, name: bytes | None = None) -> Any:
         """The value as plain data. With ``name``, a set or map has only that part."""
 
-    def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]: ...
+    def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
+        """Yield the values as plain data, or for a set or a map, a ``PartsDelta`` for each."""
 
     async def count(self, amount: int) -> None: ...
 
@@ -69,7 +71,7 @@ class Shared(Generic[T]):
             RequestTimeout: Nothing changed within ``timeout_s``. This ends the watch.
         """
         check_timeout(timeout_s)
-        return converted(self._backend.watch(WatchTimeout(self.key, timeout_s)), self._convert)
+        return converted(self._backend.watch(WatchTimeout(self.key, timeout_s)), self._new_watch_converter())
 
     async def delete(self) -> None:
         """Delete the key, as if it had never been written. Concurrent writes by other nodes stay."""
@@ -79,6 +81,10 @@ class Shared(Generic[T]):
         """Convert the backend's plain data to the declared type, if any. Collections override ``_typed`` for that."""
         value: T = plain if self._codec is UNTYPED or plain is None else self._typed(plain)
         return value
+
+    def _new_watch_converter(self) -> Callable[[Any], T]:
+        """Return the function that converts what one watch of the backend yields."""
+        return self._convert
 
     def _typed(self, plain: Any) -> Any:
         return self._codec.from_plain(plain)
@@ -187,6 +193,10 @@ class SharedSet(Shared[list[T]]):
         """Return whether an element is in the set."""
         return bool(await self._backend.read(self._name_of(element)) or await self._stored_forms(element))
 
+    def _new_watch_converter(self) -> Callable[[PartsDelta], list[T]]:
+        elements = WatchedSet()
+        return lambda delta: self._convert(elements.apply(delta))
+
     def _name_of(self, element: T) -> bytes:
         return encode_value(self._codec.to_plain(element))
 
@@ -233,6 +243,9 @@ class SharedMap(Shared[dict[str, T]]):
     async def discard(self, field: str) -> None:
         """Remove a field. A ``set`` that has not reached this node yet stays in force."""
         await self._backend.discard(_name_of(field))
+
+    def _new_watch_converter(self) -> Callable[[PartsDelta], dict[str, T]]:
+        return WatchedMap(self._codec.from_plain).apply
 
     def _typed(self, plain: Any) -> dict[str, T]:
         return {field: self._codec.from_plain(value) for field, value in plain.items()}

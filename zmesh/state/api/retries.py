@@ -1,4 +1,4 @@
-"""The order in which a process retries its conflicting transactions."""
+"""When a process retries its optimistic writes: transactions, and other writes that depend on a read."""
 
 from __future__ import annotations
 
@@ -16,6 +16,11 @@ T = TypeVar("T")
 # A retry waits for a running one this long, plus a multiple of the time that its own last attempt took.
 MIN_WAIT_S: Final = 1.0
 WAIT_FACTOR: Final = 2
+# After each further conflict, the backoff may last this many times as long. Its unit is the duration of an attempt.
+BACKOFF_GROWTH: Final = 4
+# The backoff grows only this often, and up to this time, so that a write soon follows once the contention has ended.
+MAX_BACKOFF_STEPS: Final = 4
+MAX_BACKOFF_S: Final = 5.0
 
 
 class Signal(Protocol):
@@ -73,20 +78,28 @@ class _QueuedRetry:
         self.releases_all = False
 
 
+def _system_jitter() -> float:
+    # A generator with a state would give the forked children of one process the same numbers.
+    return int.from_bytes(os.urandom(2)) / 2**16
+
+
 class RetryQueue:
-    """Runs the retries of conflicting transactions one after the other.
+    """Keeps the retries of conflicting transactions apart.
 
     Of the transactions that update one key at the same time, only one can commit. If all others retried at once, n
     transactions would need about n * n / 2 attempts. So a retry first waits for the earlier retries that write a key
-    which it reads.
+    which it reads (``run``). Other processes have their own queues. If a retry conflicts again, it therefore first
+    waits for a random time (``back_off``).
 
     The order only saves work, because the store still checks each commit. It is abandoned if a retry takes long, since
     its function may be waiting for a queued transaction. It is also abandoned if the store is unavailable, so that the
     transactions do not time out one by one.
     """
 
-    def __init__(self, new_signal: Callable[[], Signal]) -> None:
+    def __init__(self, new_signal: Callable[[], Signal], jitter: Callable[[], float] = _system_jitter) -> None:
+        """``jitter`` returns a random number between 0 and 1."""
         self._new_signal = new_signal
+        self._jitter = jitter
         self._reset()
 
     def _reset(self) -> None:
@@ -94,6 +107,16 @@ class RetryQueue:
         # Each key maps to the most recently queued retry that writes it.
         self._last_writers: dict[str, _QueuedRetry] = {}
         self._pid = os.getpid()
+
+    async def back_off(self, conflicts: int, duration_s: float, limit_s: float = MAX_BACKOFF_S) -> None:
+        """Wait before the retry that follows this many conflicts in a row. The last attempt took ``duration_s``.
+
+        The first retry does not wait, because most conflicts are between two writers, and the other one has finished.
+        """
+        if conflicts > 1:
+            longest_s = duration_s * BACKOFF_GROWTH ** min(conflicts - 1, MAX_BACKOFF_STEPS)
+            # Nobody sets this signal. It lets a task sleep as well as a thread.
+            await self._new_signal().wait(self._jitter() * min(longest_s, limit_s, MAX_BACKOFF_S))
 
     async def run(self, conflict: Conflict, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt`` when it is the turn of the transaction that had this conflict."""

@@ -27,4 +27,8 @@ For the Raft store:
 - ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
 - ``chunks``: the keys and the reference of a value that is stored in chunks
 - ``recovery``: the ids of recovered groups, and the state that such a group starts with
+
+For both:
+
+- ``ordered_keys``: the index of keys by prefix
 """

@@ -16,13 +16,13 @@ from zmesh.state.protocol.kv_store import (
     Get,
     KeyValue,
     KeyValueStore,
-    OrderedKeys,
     Put,
     Range,
     Read,
     Txn,
 )
 from zmesh.state.protocol.kv_watchers import Watchers
+from zmesh.state.protocol.ordered_keys import OrderedKeys
 
 TEXTS = st.text("ab\u00e9", max_size=4)
 
@@ -93,7 +93,7 @@ def test_every_watcher_of_a_key_is_found(steps: list[tuple[int, Read | None]], k
 
 @pytest.mark.parametrize("block", [2, 3, 1024])
 def test_keys_are_in_order(block: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.state.protocol.kv_store.BLOCK_KEYS", block)
+    monkeypatch.setattr("zmesh.state.protocol.ordered_keys.BLOCK_KEYS", block)
 
     @given(st.lists(TEXTS.filter(bool), max_size=40), TEXTS, TEXTS)
     @settings(max_examples=40)
