@@ -17,7 +17,7 @@ from zmesh.registry.member_table import MeshMemberTable
 from zmesh.registry.protocol.messages import Records
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy
-from zmesh.state.protocol.anti_entropy_messages import Observe, ReadRequest
+from zmesh.state.protocol.anti_entropy_messages import Observe, ReadBatch
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.kv_codec import SubmitCommands, SubmitReads, decode_strong
 from zmesh.state.protocol.kv_store import Get
@@ -134,7 +134,7 @@ async def test_late_answers_count_for_a_quorum(mesh: DirectedMesh, monkeypatch) 
     began = mesh.now
     assert await robot.call(robot.network.state.get, "plan", consistency=QUORUM, timeout_s=10.0)
     assert mesh.now - began < 1.6
-    assert [node for node, message in sent if isinstance(message, ReadRequest)].count("a") == 1
+    assert [node for node, message in sent if isinstance(message, ReadBatch)].count("a") == 1
 
 
 def delay(receive: Callable[..., None], *arguments: object) -> None:

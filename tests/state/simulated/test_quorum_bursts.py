@@ -7,9 +7,11 @@ import asyncio
 import pytest
 
 import zmesh
+from tests.state.simulated.test_quorum_messages import intercept
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.protocol.anti_entropy_messages import Ack, ReadAnswer
 from zmesh.state.weak.quorum_queue import MAX_RUNNING, QuorumQueue
 from zmesh.testing import Rule
 
@@ -41,13 +43,21 @@ def fill_disk(node: DirectedNode) -> None:
 
 
 @directed
-async def test_large_values_wait_for_a_slow_link(mesh: DirectedMesh) -> None:
+async def test_large_values_wait_for_a_slow_link(mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     mesh.world.network.apply(Rule(bytes_per_s=150_000))
-    near, _ = await two_replicas(mesh)
-    for method, *arguments in (("put", PAGE), ("get",)):
-        began = mesh.now
-        assert await burst(near, method, 16, *arguments) == {zmesh.DistributedState}
-        assert mesh.now - began > 2 * TIMEOUT_S
+    near, far = await two_replicas(mesh)
+    began = mesh.now
+    assert await burst(near, "put", 16, PAGE) == {zmesh.DistributedState}
+    assert mesh.now - began > 2 * TIMEOUT_S
+
+    # A replica answers with a value only if the reader's copy of the key differs from its own.
+    intercept(monkeypatch, near, lambda message, deliver: isinstance(message, ReadAnswer | Ack) and deliver())
+    for number in range(16):
+        await far.call(far.network.state.counter(f"page/{number}").add)
+    await far.call(far.network.state.flushed)
+    began = mesh.now
+    assert await burst(near, "get", 16) == {zmesh.DistributedState}
+    assert mesh.now - began > 2 * TIMEOUT_S
 
 
 @directed

@@ -211,6 +211,19 @@ class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):
     request_ids: tuple[Count, ...]
 
 
+class ReadBatch(Struct, array_like=True, frozen=True, gc=False, tag=15):
+    """Several reads. Those whose ``known`` dots are exactly the replica's items share one ``Unchanged`` answer."""
+
+    reads: tuple[ReadRequest, ...]
+
+
+class Unchanged(Struct, array_like=True, frozen=True, gc=False, tag=16):
+    """For each of these reads, the sender's disk has the items that were listed as ``known``, and no others."""
+
+    request_ids: tuple[Count, ...]
+    epoch: Count
+
+
 ItemMessage = Push | ShardPage | ReadAnswer
 Message = (
     Digest
@@ -228,4 +241,6 @@ Message = (
     | ObserveSome
     | PatchedPush
     | ResendRequest
+    | ReadBatch
+    | Unchanged
 )

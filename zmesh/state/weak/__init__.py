@@ -16,6 +16,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``expiry``: keeps the length of ttls when clocks differ or are set
 - ``quorum_queue``: limits the QUORUM operations in flight
 - ``quorum_timers``: their polls and time limits
+- ``read_batches``: lets them share the messages of their reads
 - ``storage_nodes``: which live nodes may store shards
 - ``shard_map``: which nodes store each shard, as this node knows it
 - ``placement_epochs``: agreement on that placement, through the Raft store

@@ -110,7 +110,7 @@ WRONG = refused("10-anti-entropy")
 
 def test_the_page_has_a_vector_for_each_message() -> None:
     names = "digest page_request page push ack read answer refusal observe unobserve transfer keep observe_some"
-    assert " ".join(VECTORS) == f"{names} patched_push resend"
+    assert " ".join(VECTORS) == f"{names} patched_push resend reads unchanged"
     assert len(WRONG) == 10
 
 

@@ -16,7 +16,7 @@ it is an **observer** at one of the replicas, its home.
    was removed there. The next page is requested when this one is on the disk. An interrupted transfer starts again: the
    context then covers the items that have arrived, so they are not sent twice.
 4. **Quorums ask.** A ``Push`` with request ids is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by
-   the replica's items of a key.
+   the replica's items of a key. In a ``ReadBatch``, the reads that already know those items share one ``Unchanged``.
 
 Links report every loss, so a digest or a page request is not repeated while its answer is outstanding: a slow peer gets
 less work, not more.

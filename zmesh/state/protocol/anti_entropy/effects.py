@@ -76,7 +76,7 @@ class Dropped(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """A replica has stored the write of this request on its disk."""
+    """A replica has stored the write of this request on its disk, or has just the items that a read knows."""
 
     request_id: int
     node: str

@@ -60,11 +60,13 @@ from zmesh.state.protocol.anti_entropy_messages import (
     Push,
     QuorumRefusal,
     ReadAnswer,
+    ReadBatch,
     ReadRequest,
     ReplicaIdTransfer,
     ResendRequest,
     ShardDigest,
     ShardPage,
+    Unchanged,
     Unobserve,
 )
 from zmesh.state.protocol.causal_context import CausalContext, Dot
@@ -161,6 +163,8 @@ class AntiEntropy:
             ResendRequest: self._pushes.receive_resend,
             Ack: self.quorums.receive_ack,
             ReadRequest: self.quorums.receive_read,
+            ReadBatch: self.quorums.receive_reads,
+            Unchanged: self.quorums.receive_unchanged,
             ReadAnswer: self.quorums.receive_answer,
             QuorumRefusal: self.quorums.receive_refusal,
             Observe: self._receive_observe,

@@ -177,6 +177,8 @@ def _change_bytes(change: KeyDelta) -> int:
 
 def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
     """Split a delta into pieces that each fit into a message, in order."""
+    if delta and sum(map(_change_bytes, delta)) <= piece_bytes:
+        return iter((delta,))
     return _batches((part for change in delta for part in _parts(change, piece_bytes)), _change_bytes, piece_bytes)
 
 

@@ -38,7 +38,9 @@ from zmesh.state.protocol.anti_entropy_messages import (
     Push,
     QuorumRefusal,
     ReadAnswer,
+    ReadBatch,
     ReadRequest,
+    Unchanged,
 )
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import KeyDelta
@@ -180,6 +182,9 @@ class QuorumExchange:
             self._effects.report_joined(copy, sender, copy.shard.join_key(answer.key, answer.items, answer.context))
         self._effects.pending.append(ReadAnswered(answer.request_id, sender, answer))
 
+    def receive_unchanged(self, _now: float, sender: str, unchanged: Unchanged) -> None:
+        self._effects.pending += [Acked(request_id, sender, unchanged.epoch) for request_id in unchanged.request_ids]
+
     def receive_refusal(self, _now: float, sender: str, refusal: QuorumRefusal) -> None:
         self._effects.pending += [
             QuorumRefused(request_id, sender, refusal.epoch) for request_id in refusal.request_ids
@@ -218,6 +223,19 @@ class QuorumExchange:
                 effects.append(SendShardMessage(node, ack, is_urgent=True))
         self._unsent_acks.clear()
         return effects
+
+    def receive_reads(self, now: float, sender: str, batch: ReadBatch) -> None:
+        """Confirm the reads that know this copy's items with one message, and answer each of the others."""
+        unchanged = []
+        for read in batch.reads:
+            copy = self.quorum_copy(read.shard, read.epoch)
+            known = read.known
+            if copy is not None and known is not None and copy.shard.committed_items(read.key).keys() == set(known):
+                unchanged.append(read.request_id)
+            else:
+                self.receive_read(now, sender, read)
+        if unchanged:
+            self._effects.reply(sender, Unchanged(tuple(unchanged), self.placement.epoch), is_urgent=True)
 
     def receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
         if self.defer_if_early(sender, read):
