@@ -356,9 +356,7 @@ def banner(
             "policy",
             [] if info.has_policy else ["none: every node may do everything (set one with 'zmesh policy')"],
         ),
-        *_banner_rows(
-            "agents", [f"{agent.agent_id}  {', '.join(agent.capabilities) or agent.name}" for agent in agents]
-        ),
+        *_banner_rows("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
         *_banner_rows("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
     ]
     if DISCOVERY_ADVICE:
