@@ -57,7 +57,8 @@ from zmesh.base.model import now_ms
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.client.async_channels import AttachedChannel
 from zmesh.client.connection import Connection, TimeLimits
-from zmesh.client.topics.publishing import MAX_BATCH_BYTES, BaseBurst, Burst, Bursts, ClientPublisher
+from zmesh.client.topics.bursts import MAX_BATCH_BYTES, Burst, Bursts
+from zmesh.client.topics.publishing import ClientPublisher
 from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
 from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits
@@ -67,7 +68,6 @@ from zmesh.node.clients.messages import ClientHello, Request, frame
 from zmesh.node.clients.server import ClientConnection, ClientServer
 from zmesh.security.tokens import Tokens
 from zmesh.testing import Conditions, Delay, Place, Simulation, direct
-from zmesh.topics.backend import PublishOptions
 from zmesh.topics.topic import Topic
 
 BUDGETS = Path(__file__).with_name("cost_budgets.json")
@@ -204,20 +204,25 @@ class SimulatedClient(ClientPublisher):
     async def perform(self, request: Request) -> bytes:
         return await self._channel.perform(request, TimeLimits.of(request, WINDOW_S), None)
 
-    def _start_burst(self, topic: str, options: PublishOptions) -> None:
-        self._bursts.by_name[topic] = Burst(topic, options, MAX_BATCH_BYTES)
+    def _start_burst(self) -> None:
+        self._bursts.running.append(Burst(self._bursts.errors, MAX_BATCH_BYTES))
 
-    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
+    async def _wait(self, burst: Burst, topic: str | None) -> None:
         requests: list[Request] = []
 
         class Collector:
-            async def perform(self, request: Request) -> None:
+            def open(self, request: Request) -> Collector:
                 requests.append(request)
+                return self
 
+            async def receive(self) -> None:
+                return None
+
+        burst.close()
         burst.run(cast("Any", Collector()))
         for request in requests:
-            await self.perform(request)
-        return burst.done.result()
+            async for _ in self._channel.items(request, TimeLimits.of(request, WINDOW_S), None):
+                pass
 
 
 # -- a client of the ZeroMQ frontend -----------------------------------------------------------------------------------

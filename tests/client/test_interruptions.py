@@ -14,8 +14,7 @@ from tests.patterns.interruptions import at_each_point
 from tests.support.real_meshes import PATIENCE_S
 from zmesh.client.sender import BlockingSender
 from zmesh.client.topics.blocking import BlockingClientTopics
-from zmesh.client.topics.publishing import Bursts
-from zmesh.topics.backend import PublishOptions
+from zmesh.client.topics.bursts import Bursts
 
 # An interruption can drop the last reference to a connection or a coroutine that was about to be used.
 pytestmark = [
@@ -60,12 +59,12 @@ def test_events_stay_in_order_after_an_interrupted_burst(worker, mesh, sweep):
     # The tracing would keep events from following each other closely enough to start a burst.
     sender = BlockingSender(mesh)
     bursts = Bursts()
-    topic = BlockingClientTopics(sender, bursts, lambda: 0, shares_burst=False).topic("numbers", int)
+    topic = BlockingClientTopics(sender, bursts, lambda: 0, batch=False).topic("numbers", int)
     numbers = itertools.count()
     received = []
 
     def publish():
-        bursts.start("numbers", PublishOptions(), sender, max_message_bytes=2**20)
+        bursts.start(sender, max_message_bytes=2**20)
         topic.publish(next(numbers))
         topic.flush()
 

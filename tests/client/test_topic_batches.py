@@ -1,9 +1,10 @@
-"""A dense stream needs few requests, and the topics with ``batch=True`` share them."""
+"""A dense stream needs few requests, which all topics of a client share."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, aclosing, contextmanager
 
 import pytest
 
@@ -11,10 +12,12 @@ import zmesh
 from tests.client.apis import output_of_client
 from tests.client.test_topics import POLICY, values
 from tests.support.real_meshes import PATIENCE_S, config, until
-from zmesh.client.topics import publishing
+from zmesh.client.topics import batch_sender, bursts
 from zmesh.messaging.agent import Agent
 from zmesh.node.clients.messages import Op
 from zmesh.node.clients.topics import TopicOperations
+from zmesh.topics import local
+from zmesh.topics.local import LocalTopics
 
 blocking = pytest.mark.parametrize("api_kind", ["blocking"])
 attached = pytest.mark.parametrize("api_kind", ["blocking", "async"])
@@ -23,9 +26,9 @@ attached = pytest.mark.parametrize("api_kind", ["blocking", "async"])
 @pytest.fixture(autouse=True)
 def timeless_bursts(monkeypatch):
     """A burst begins after one event, and neither the burst nor its lingering ends by the clock."""
-    monkeypatch.setattr(publishing, "BURST_EVENTS", 1)
-    monkeypatch.setattr(publishing, "BURST_IDLE_S", 2 * PATIENCE_S)
-    monkeypatch.setattr(publishing, "LINGER_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(bursts, "BURST_EVENTS", 1)
+    monkeypatch.setattr(bursts, "BURST_IDLE_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(bursts, "LINGER_S", 2 * PATIENCE_S)
 
 
 class RequestGate:
@@ -44,30 +47,43 @@ class RequestGate:
     def one_batch(self, topic):
         """Publish two zeros to start a burst. The events of the block form the third request."""
         topic.publish(0)
+        first = len(self.ops)
         self.is_open = False
         try:
             topic.publish(0)
-            self.wait_for(2)
+            self.wait_for(first + 1)
             yield
         finally:
             self.is_open = True
-        self.wait_for(3)
+        self.wait_for(first + 2)
 
 
 @pytest.fixture
 def gate(node, monkeypatch):
     gate = RequestGate(node)
     perform = TopicOperations.perform
+    items = TopicOperations.items
 
-    async def perform_when_open(self, request, on_progress):
+    async def pass_gate(request):
+        if request.op not in (Op.TOPIC_PUBLISH, Op.TOPIC_PUBLISH_MANY):
+            return
         error = gate.error
-        if request.op is not Op.TOPIC_PROGRESS:
-            gate.ops.append(request.op)
+        gate.ops.append(request.op)
         await until(lambda: gate.is_open, "the gate is open")
         if error is not None:
             raise error
+
+    async def perform_when_open(self, request, on_progress):
+        await pass_gate(request)
         return await perform(self, request, on_progress)
 
+    async def items_when_open(self, request, on_progress):
+        await pass_gate(request)
+        async with aclosing(items(self, request, on_progress)) as stream:
+            async for item in stream:
+                yield item
+
+    monkeypatch.setattr(TopicOperations, "items", items_when_open)
     monkeypatch.setattr(TopicOperations, "perform", perform_when_open)
     return gate
 
@@ -80,9 +96,9 @@ def reader(node):
 
 @attached
 def test_many_topics_share_requests_and_keep_their_order(api, gate, reader):
-    topics = [api.topic(f"meters.{number}", int, batch=True) for number in range(20)]
+    topics = [api.topic(f"meters.{number}", int) for number in range(20)]
     with reader.topic("meters.*", int).subscribe() as events:
-        with gate.one_batch(api.topic("first", batch=True)):
+        with gate.one_batch(api.topic("first")):
             for value in range(5):
                 for topic in topics:
                     topic.publish(value, key="k" * (value % 2), retain=value == 2)
@@ -96,19 +112,117 @@ def test_many_topics_share_requests_and_keep_their_order(api, gate, reader):
         assert events.receive(PATIENCE_S).retained
 
 
+@pytest.mark.parametrize(("api_kind", "count"), [("async", 100), ("blocking", 1000)])
+def test_one_event_each_on_new_topics_needs_three_requests(api, gate, reader, count):
+    with reader.topic("meters.*", int).subscribe() as events:
+        with gate.one_batch(api.topic("first")):
+            for number in range(count):
+                api.topic(f"meters.{number}", int).publish(number)
+        assert sorted(values(events, count)) == list(range(count))
+    assert len(gate.ops) == 3
+
+
+@pytest.fixture
+def stall(node, reader, monkeypatch):
+    """Subscribes a queue member that does not read, and fills its mailbox with one event, so that publishers wait."""
+    monkeypatch.setattr(local, "QUEUE_LIMIT", 1)
+
+    def stall(topic):
+        events = stack.enter_context(reader.topic(topic.name, int).subscribe(queue="savers"))
+        node.do(node.network.topic(topic.name, int).publish(-1))
+        return events
+
+    with ExitStack() as stack:
+        yield stall
+
+
+def count_bursts():
+    return sum(thread.name == "zmesh-publish" for thread in threading.enumerate())
+
+
 @attached
-def test_topic_that_does_not_wait_shares_no_burst_with_one_that_does(api, reader):
-    blocked = api.topic("rows", bytes, batch=True)
-    alarms = api.topic("alarms", int, batch=True, wait=False)
-    rows = reader.topic("rows", bytes).subscribe(queue="savers")
-    with rows, reader.topic("alarms", int).subscribe() as events:
-        # These are more events than the member's mailbox takes.
-        for _ in range(1500):
-            blocked.publish(b"")
+@pytest.mark.parametrize("slow_count", [1, 5])
+def test_slow_topics_hold_back_no_other_and_keep_their_order(api, gate, reader, stall, slow_count):
+    slow = [api.topic(f"rows.{number}", int) for number in range(slow_count)]
+    stalled = [stall(topic) for topic in slow]
+    alarms = api.topic("alarms", int)
+    with reader.topic("alarms", int).subscribe() as events:
+        for number, topic in enumerate(slow):
+            with gate.one_batch(api.topic("first")):
+                for row in range(30):
+                    topic.publish(row)
+                alarms.publish(number)
+            assert values(events, 1) == [number]
+            topic.publish(30)
+            alarms.flush()
+    assert count_bursts() == slow_count
+    for rows in stalled:
+        assert values(rows, 32) == list(range(-1, 31))
+
+
+@blocking
+def test_burst_with_many_waiting_requests_leaves_further_events_to_a_new_one(api, node, gate, reader, stall, monkeypatch):
+    monkeypatch.setattr(bursts, "LINGER_S", 0.0)
+    slow = [api.topic(f"rows.{number}", int) for number in range(batch_sender.MAX_OPEN_REQUESTS // 2)]
+    stalled = [stall(topic) for topic in slow]
+    alarms = api.topic("alarms", int)
+    alarms.publish(-1)
+    with reader.topic("alarms", int).subscribe() as events:
+        for number, topic in enumerate(slow):
+            gate.is_open = False
+            topic.publish(number)
+            alarms.publish(number)
+            gate.is_open = True
+            assert values(events, 1) == [number]
+        node.until(lambda: not api._bursts.running[0].is_open, "the burst has closed")
         for number in range(3):
             alarms.publish(number)
-        alarms.flush()
         assert values(events, 3) == [0, 1, 2]
+    assert count_bursts() == 2
+    for number, rows in reversed(list(enumerate(stalled))):
+        assert values(rows, 2) == [-1, number]
+
+
+@blocking
+def test_events_that_wait_at_a_node_that_is_lost_go_to_the_next(api, node, gate, reader, monkeypatch):
+    publish_batch = LocalTopics.publish_batch
+
+    async def stall_rows(self, batch):
+        if batch.topic == "rows":
+            await asyncio.Event().wait()
+        await publish_batch(self, batch)
+
+    monkeypatch.setattr(LocalTopics, "publish_batch", stall_rows)
+    received = []
+
+    async def collect(event):
+        received.append((event.group, zmesh.unpack(event.payload, int)))
+
+    agent = node.do(node.network.register_agent(handler=collect))
+    node.do(agent.join_group("*"))
+    rows = api.topic("rows", int)
+    with gate.one_batch(api.topic("a.first")):
+        rows.publish(1)
+        api.topic("alarms", int).publish(1)
+    rows.publish(2)
+    api.topic("alarms", int).flush()
+    monkeypatch.setattr(LocalTopics, "publish_batch", publish_batch)
+    node.stop_accepting()
+    node.accept()
+    rows.flush()
+    node.until(lambda: len(received) >= 3, "all events have arrived")
+    assert received == [("alarms", 1), ("rows", 1), ("rows", 2)]
+
+
+@attached
+def test_first_event_of_a_forbidden_topic_is_refused_at_once_during_a_burst(api, node, gate):
+    node.do(node.network.apply_policy(POLICY))
+    allowed = api.topic("open", int)
+    with gate.one_batch(allowed):
+        allowed.publish(1)
+    for _ in range(2):
+        with pytest.raises(zmesh.Refused, match="publish to secret:"):
+            api.topic("secret", int).publish(1)
 
 
 @attached
@@ -137,7 +251,7 @@ def test_refused_topic_raises_its_own_error_and_loses_no_other_event(api, node, 
 
 @blocking
 def test_failed_request_is_raised_by_each_of_its_topics(api, gate):
-    topics = [api.topic(name, batch=True) for name in "ab"]
+    topics = [api.topic(name) for name in "ab"]
     with gate.one_batch(topics[0]):
         gate.error = zmesh.RequestTimeout("no answer")
         for topic in topics:
@@ -149,21 +263,20 @@ def test_failed_request_is_raised_by_each_of_its_topics(api, gate):
 
 
 @attached
-@pytest.mark.parametrize("batch", [False, True])
-def test_topic_keeps_its_order_with_and_without_the_option(api, gate, reader, batch):
-    topic = api.topic("level", int, batch=batch)
+def test_topic_keeps_its_order_among_events_of_all_kinds(api, gate, reader):
+    topic = api.topic("level", int)
     with reader.topic("level", int).subscribe() as events:
         with gate.one_batch(topic):
-            topic.publish(1)
-            topic.publish(2, key="k")
+            topic.publish(1, key="k")
+            topic.publish(2)
         topic.publish(3)
-        api.topic("level", int, batch=not batch).publish(4)
+        topic.publish(4, sealed=True)
         assert values(events, 6) == [0, 0, 1, 2, 3, 4]
 
 
 @blocking
-def test_durable_event_is_never_left_to_the_shared_burst(api):
-    topic = api.topic("level", batch=True)
+def test_durable_event_is_never_left_to_a_burst(api):
+    topic = api.topic("level")
     topic.publish(0)
     with pytest.raises(zmesh.UnknownAgent):
         topic.publish(1, durable=True)
@@ -184,7 +297,7 @@ def test_dense_stream_lingers_until_its_batch_is_needed(api, gate, reader, endin
         if ending == "flush":
             topic.flush()
         elif ending == "size":
-            topic.publish(bytes(publishing.LINGER_BYTES))
+            topic.publish(bytes(bursts.LINGER_BYTES))
         else:
             api.topic("answers").subscribe().close()
         assert values(events, 14) == [0, 0, 1, 2, *range(10)]
@@ -200,12 +313,11 @@ def test_one_event_at_a_time_never_lingers(api, reader):
 
 
 @blocking
-@pytest.mark.parametrize("batch", [False, True])
-def test_node_does_not_send_the_events_of_a_batch_one_by_one(api, gate, monkeypatch, batch):
+def test_node_does_not_send_the_events_of_a_batch_one_by_one(api, gate, monkeypatch):
     sent_alone = []
     publish = Agent.publish
     monkeypatch.setattr(Agent, "publish", lambda *args, **kwargs: sent_alone.append(args) or publish(*args, **kwargs))
-    topic = api.topic("level", batch=batch)
+    topic = api.topic("level")
     with gate.one_batch(topic):
         for value in range(10):
             topic.publish(value)
@@ -214,8 +326,8 @@ def test_node_does_not_send_the_events_of_a_batch_one_by_one(api, gate, monkeypa
 
 
 @blocking
-def test_restarted_node_holds_a_shared_batch_for_its_subscribers(api, node, reader, monkeypatch):
-    topic = api.topic("level", batch=True)
+def test_restarted_node_holds_a_batch_for_its_subscribers(api, node, reader, monkeypatch):
+    topic = api.topic("level")
     topic.publish(0)
     node.stop_accepting()
     node.accept(is_ready=False)
@@ -242,6 +354,6 @@ def test_script_with_many_topics_that_exits_without_closing_loses_nothing(make_w
         received.append(number)
 
     worker.serve(collect)
-    output_of_client(worker, "for n in range(500): mesh.topic(f'numbers.{n % 20}', int, batch=True).publish(n)")
+    output_of_client(worker, "for n in range(500): mesh.topic(f'numbers.{n % 20}', int).publish(n)")
     worker.until(lambda: len(received) >= 500, "all events have arrived")
     assert sorted(received) == list(range(500))

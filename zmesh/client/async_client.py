@@ -70,8 +70,7 @@ class AsyncClient(RemoteFactory, Messenger):
         Args:
             name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
             kind: The type of the values, which can be any type that a function can take.
-            batch: Send bursts together with this client's other topics that have this option, which is much faster
-                for many topics. A slow subscriber of one then delays all, and a later call may raise an event's error.
+            batch: Under a policy, let even the topic's first event join a burst. A later call then raises its refusal.
             wait: If false, ``publish`` never waits for a subscriber, not even for one with ``Overflow.BLOCK``. One that
                 has no room misses the event, and is told so. Durable events are never dropped.
 
@@ -82,7 +81,7 @@ class AsyncClient(RemoteFactory, Messenger):
             self._topics = load("zmesh.client.topics.asynchronous").AsyncClientTopics(self._dispatcher)
         from zmesh.topics.topic import Topic
 
-        backend = self._topics.with_shared_burst() if batch else self._topics
+        backend = self._topics.with_batch() if batch else self._topics
         return Topic(backend, name, kind, wait=wait)
 
     @property

@@ -74,11 +74,23 @@ def publish_options(
     return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes=classes, wait=wait or bool(durable))
 
 
-class PackedEvent(Struct, array_like=True, eq=False, gc=False):
-    """A serialized value and its key. Events are compared by identity, because the same value may be sent twice."""
+class PackedEvent(Struct, array_like=True, gc=False):
+    """A serialized value and its key."""
 
     payload: bytes
     key: str
+
+
+class BurstEvent(Struct, array_like=True, omit_defaults=True, eq=False, gc=False):
+    """An event in a batch of a client's burst, which has the events of all its topics.
+
+    Events are compared by identity, because the same value may be sent twice.
+    """
+
+    topic: str
+    payload: bytes
+    key: str = ""
+    options: PublishOptions = PLAIN
 
 
 class PublishBatch(Struct, omit_defaults=True):

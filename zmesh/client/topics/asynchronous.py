@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from typing import Any
+from contextlib import aclosing, suppress
 
 from msgspec.structs import replace
 
@@ -13,7 +12,8 @@ from zmesh.base.lazy import load_cached
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
-from zmesh.client.topics.publishing import BaseBurst, Bursts, ClientPublisher, subscribe_request
+from zmesh.client.topics.bursts import Burst, Bursts
+from zmesh.client.topics.publishing import ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import Request, decode
@@ -24,23 +24,21 @@ from zmesh.topics.reader import AsyncBatchStream
 class AsyncClientTopics(ClientPublisher):
     """Publishes and subscribes over the connection of an ``AsyncClient``.
 
-    A burst, which is a rapid series of events, is sent by a background thread instead (see ``publishing.py``). A thread
+    A burst, which is a rapid series of events, is sent by a background thread instead (see ``bursts.py``). A thread
     cannot use the async connection, so these threads share one ``BlockingClient``.
-
-    Normally, each topic has its own burst. With ``shares_burst``, all topics of the backend use a single one.
     """
 
-    def __init__(self, dispatcher: Dispatcher, bursts: Bursts | None = None, *, shares_burst: bool = False) -> None:
-        super().__init__(dispatcher, bursts or Bursts(), shares_burst=shares_burst)
+    def __init__(self, dispatcher: Dispatcher, bursts: Bursts | None = None, *, batch: bool = False) -> None:
+        super().__init__(dispatcher, bursts or Bursts(), batch=batch)
         self._dispatcher = dispatcher
         self._burst_client: BlockingClient | None = None
-        self._shared_burst_backend: AsyncClientTopics | None = None
+        self._batch_backend: AsyncClientTopics | None = None
 
-    def with_shared_burst(self) -> AsyncClientTopics:
+    def with_batch(self) -> AsyncClientTopics:
         """Return the backend of this client's topics with ``batch=True``."""
-        if self._shared_burst_backend is None:
-            self._shared_burst_backend = AsyncClientTopics(self._dispatcher, self._bursts, shares_burst=True)
-        return self._shared_burst_backend
+        if self._batch_backend is None:
+            self._batch_backend = AsyncClientTopics(self._dispatcher, self._bursts, batch=True)
+        return self._batch_backend
 
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
         """Publish an event.
@@ -59,21 +57,29 @@ class AsyncClientTopics(ClientPublisher):
                 return
         await super().publish(topic, payload, key, options)
 
-    def _start_burst(self, topic: str, options: PublishOptions) -> None:
+    def _start_burst(self) -> None:
         # Bursts are only for a connection to the machine's node. Otherwise, the client runs its own node on this loop.
         if isinstance(self._dispatcher.channel, AttachedChannel):
             config = self._dispatcher.config
             self._burst_client = self._burst_client or BlockingClient(config)
-            self._bursts.start(topic, options, BlockingSender(self._burst_client), config.max_message_bytes)
+            self._bursts.start(BlockingSender(self._burst_client), config.max_message_bytes)
 
-    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
-        return await asyncio.wrap_future(burst.done)
+    async def _wait(self, burst: Burst, topic: str | None) -> None:
+        loop = asyncio.get_running_loop()
+        is_sent = asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # The loop has closed.
+                loop.call_soon_threadsafe(is_sent.set)
+
+        burst.call_when_sent(topic, wake)
+        await is_sent.wait()
 
     async def close(self) -> None:
         """Send all remaining events. The shared blocking client closes itself once no burst refers to it."""
         self._burst_client = None
-        if self._shared_burst_backend is not None:
-            await self._shared_burst_backend.close()
+        if self._batch_backend is not None:
+            await self._batch_backend.close()
         await self.flush_all()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:

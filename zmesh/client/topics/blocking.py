@@ -6,17 +6,20 @@ A *burst* is a rapid series of events, which a background thread sends.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
-from zmesh.client.topics.publishing import BaseBurst, Bursts, ClientPublisher, subscribe_request
+from zmesh.client.topics.bursts import Burst, Bursts, release
+from zmesh.client.topics.publishing import ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.messages import Request, decode
-from zmesh.topics.backend import BatchStream, EventBatch, PublishOptions, SubscribeOptions
+from zmesh.topics.backend import BatchStream, EventBatch, SubscribeOptions
 from zmesh.topics.topic import Event, Subscription, Topic
 
 T = TypeVar("T")
@@ -196,25 +199,28 @@ class BlockingClientTopics(ClientPublisher):
     """The ``TopicBackend`` of a ``BlockingClient``."""
 
     def __init__(
-        self, sender: RequestSender, bursts: Bursts, background_limit: Callable[[], int], *, shares_burst: bool
+        self, sender: RequestSender, bursts: Bursts, background_limit: Callable[[], int], *, batch: bool
     ) -> None:
         """``background_limit()`` returns the maximum size of a request that a burst's background thread may send.
 
         It returns 0 if no background thread may be used, in which case events are sent one by one.
         """
-        super().__init__(sender, bursts, shares_burst=shares_burst)
+        super().__init__(sender, bursts, batch=batch)
         self._background_limit = background_limit
 
     def topic(self, name: str, kind: object, *, wait: bool = True) -> BlockingTopic[Any]:
         return BlockingTopic(Topic(self, name, kind, wait=wait))
 
-    def _start_burst(self, topic: str, options: PublishOptions) -> None:
+    def _start_burst(self) -> None:
         max_message_bytes = self._background_limit()
         if max_message_bytes:
-            self._bursts.start(topic, options, self._sender, max_message_bytes)
+            self._bursts.start(self._sender, max_message_bytes)
 
-    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
-        return burst.wait()
+    async def _wait(self, burst: Burst, topic: str | None) -> None:
+        signal = threading.Lock()
+        signal.acquire()
+        burst.call_when_sent(topic, partial(release, signal))
+        signal.acquire()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
         return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach, self._bursts)

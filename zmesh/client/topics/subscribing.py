@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 
 from zmesh.client.attachment import PROBE_INTERVAL_S
-from zmesh.client.topics.publishing import Bursts
+from zmesh.client.topics.bursts import Bursts
 from zmesh.node.clients.messages import Request
 from zmesh.topics.backend import BatchStream, EventBatch
 

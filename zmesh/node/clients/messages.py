@@ -126,7 +126,7 @@ class Op(enum.StrEnum):
 
     # Topics.
     TOPIC_PUBLISH = "topic.publish", OpRules("topics", ResendRule.IF_IDEMPOTENT)
-    TOPIC_PUBLISH_MANY = "topic.publish_many", OpRules("topics", ResendRule.IF_IDEMPOTENT)
+    TOPIC_PUBLISH_MANY = "topic.publish_many", OpRules("topics", ResendRule.IF_IDEMPOTENT, MAX_WINDOW_ITEMS)
     TOPIC_REJECT = "topic.reject", OpRules("topics", ResendRule.ALWAYS)
     TOPIC_PROGRESS = "topic.progress", OpRules("topics", ResendRule.NEVER)
     TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", ResendRule.ALWAYS, window=1, waits=True)
@@ -341,6 +341,17 @@ class FrameReader:
             return self.decoder.decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise ProtocolViolation("malformed_frame", f"{error!s:.200}") from None
+
+
+class BatchProgress(Struct, omit_defaults=True):
+    """An item of the answer to ``topic.publish_many``. There is none if all events are published at once."""
+
+    waiting: list[str] = []
+    """In the first item: the topics whose events are not all published yet."""
+    finished: list[str] = []
+    """In later items: the topics that wait no longer."""
+    failures: dict[str, Failure] = {}
+    """The first error of each topic that has failed since the last item."""
 
 
 def window_of(request: Request) -> int:
