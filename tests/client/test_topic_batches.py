@@ -161,7 +161,9 @@ def test_slow_topics_hold_back_no_other_and_keep_their_order(api, gate, reader, 
 
 
 @blocking
-def test_burst_with_many_waiting_requests_leaves_further_events_to_a_new_one(api, node, gate, reader, stall, monkeypatch):
+def test_burst_with_many_waiting_requests_leaves_further_events_to_a_new_one(
+    api, node, gate, reader, stall, monkeypatch
+):
     monkeypatch.setattr(bursts, "LINGER_S", 0.0)
     slow = [api.topic(f"rows.{number}", int) for number in range(batch_sender.MAX_OPEN_REQUESTS // 2)]
     stalled = [stall(topic) for topic in slow]

@@ -51,6 +51,9 @@ from zmesh.transport.interfaces import BroadcastSigning
 # When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
 # interval between these announcements grows by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
+# A *private* agent is announced after this long. Each change of a record costs the whole mesh a new view, which a
+# subscription that only reads a value or awaits one event is not worth.
+PRIVATE_S: Final = 1.0
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 
 
@@ -146,6 +149,9 @@ class AgentManager:
         # The event of a closing agent is set once the agent is removed.
         self._closing: dict[int, asyncio.Event] = {}
         runtime.access.on_sender.append(self.homes.remember_sender)
+        # Each private agent has the timer that announces it.
+        self._private: dict[int, asyncio.TimerHandle] = {}
+        self.recipients.reporter.on_listener.append(self._make_all_public)
 
     def before_leave(self, node_id: str) -> None:
         """Prepare for the removal of a node that has left the mesh, or whose process has ended."""
@@ -168,10 +174,13 @@ class AgentManager:
         concurrency: int | None = None,
         random_ids: range = range(10**11, 10**12),
         name: str = "",
+        is_private: bool = False,
     ) -> Agent:
         """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``.
 
-        An agent whose id its user does not know needs a ``name``: see ``base/agent_names.py``.
+        An agent whose id its user does not know needs a ``name``: see ``base/agent_names.py``. ``is_private`` is for an
+        agent that only subscribes. Other nodes then learn of it after ``PRIVATE_S``, or as soon as one of them may have
+        durable events for it.
         """
         is_lasting = agent_id is not None  # An id that the program chose stays the same after a restart.
         if agent_id is None:
@@ -196,6 +205,8 @@ class AgentManager:
             self.slot_server.add(agent_id, MailboxSlots(mailbox, concurrency))
         agent = self.agents.by_id[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
+        if is_private and not self.recipients.reporter.has_listeners:
+            self._private[agent_id] = self._runtime.loop.call_later(PRIVATE_S, self._make_public, agent_id)
         self.announce(agent_id)
         # Begin to deliver durable messages to the agent, unless it is still starting.
         self.durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
@@ -292,6 +303,8 @@ class AgentManager:
         self._own_names.release(mailbox.name)
         mailbox.reader.fail_unanswered()
         self.announce(agent_id)
+        if agent_id in self._private:
+            self._private.pop(agent_id).cancel()
         await self.recipients.reporter.forget(agent, groups)
         await self.health.forget(agent_id)
 
@@ -331,10 +344,23 @@ class AgentManager:
             concurrency = self.slot_server.mailbox_slots_of(agent_id)
             name = self._mailboxes[agent_id].name
             self._announcer.update(agent_id, agent, concurrency, name, is_healthy=self.health.is_well(agent_id))
-            if not self.health.is_starting(agent_id):
+            if not self.is_hidden(agent_id):
                 self._runtime.registrations.add(agent_id, agent.capabilities)
         self.forget_routes()
-        self._announcer.announce_soon()
+        if agent_id not in self._private:
+            self._announcer.announce_soon()
+
+    def is_hidden(self, agent_id: int) -> bool:
+        """Whether other nodes are not told of an agent yet, because it is starting or private."""
+        return agent_id in self._private or self.health.is_starting(agent_id)
+
+    def _make_public(self, agent_id: int) -> None:
+        self._private.pop(agent_id).cancel()
+        self.announce(agent_id)
+
+    def _make_all_public(self) -> None:
+        for agent_id in list(self._private):
+            self._make_public(agent_id)
 
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
@@ -363,6 +389,9 @@ class AgentManager:
         self.agents.has_left = True
         self.sender.close()
         self._announcer.close()
+        while self._private:
+            _, timer = self._private.popitem()
+            timer.cancel()
         self.forget_routes()
         for mailbox in self._mailboxes.values():
             mailbox.close()

@@ -92,6 +92,8 @@ class NodeRuntime:
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # These tasks are cancelled when the node leaves.
         self.on_close: list[Callable[[], None]] = []  # These run after the tasks end, and before the links close.
+        # Each of these clears a cache whose keys are group names, and which would otherwise outlive its topics.
+        self.group_caches: list[Callable[[], None]] = [self.access.clear_publishers]
         self.timers = Timers(
             loop,
             self.clock,
@@ -104,6 +106,10 @@ class NodeRuntime:
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
         return self.wall_ns() // 1_000_000
+
+    def clear_group_caches(self) -> None:
+        for clear in self.group_caches:
+            clear()
 
     @cached_property
     def clock_steps(self) -> ClockSteps:

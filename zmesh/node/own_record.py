@@ -51,11 +51,11 @@ class OwnRecord:
         auditor: Auditor,
         one_way_diagnosis: OneWayDiagnosis,
         agent_records: Callable[[], tuple[AgentRecord, ...]],
-        is_starting: Callable[[int], bool],
+        is_hidden: Callable[[int], bool],
     ) -> None:
         """Start with ``record``. ``agent_records`` returns the agents that are registered on this node now.
 
-        Other nodes are not told of an agent while ``is_starting`` is true for its id.
+        Other nodes are not told of an agent while ``is_hidden`` is true for its id.
         """
         self.current = record
         self._config = config
@@ -66,7 +66,7 @@ class OwnRecord:
         self._auditor = auditor
         self._one_way_diagnosis = one_way_diagnosis
         self._agent_records = agent_records
-        self._is_starting = is_starting
+        self._is_hidden = is_hidden
 
     def register(self, strong: StrongPart, *, revives_siblings: bool, has_unshared_writes: bool) -> None:
         """Complete the first version of the record, and add this node to its own registry.
@@ -102,7 +102,7 @@ class OwnRecord:
             changes["serves_functions"] = True
             self._plane.runtime.timers.on_fire.append(self._extend_busy_limit)
         announced = changes.copy()
-        announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_starting(agent.agent_id))
+        announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_hidden(agent.agent_id))
         self._environment.control.update_record(**announced)
         # The change may affect the deadline of any timer check, so let all of them run.
         self._plane.runtime.timers.wake()

@@ -187,6 +187,9 @@ class AgentIndex:
             self._queues_by_group.put(group, found)
         return found
 
+    def clear_group_cache(self) -> None:
+        self._queues_by_group.clear()
+
     def all_members(self, queue: tuple[str, str]) -> list[int]:
         """The members of a queue, including those that take no work."""
         return [agent_id for agent_id, *_ in self._by_queue.get(queue, ())]

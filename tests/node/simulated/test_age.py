@@ -40,7 +40,7 @@ RESIDUES = {
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
-        " EvictedTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys AbsentSubscribers._topics"
+        " IdleTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys AbsentSubscribers._topics"
         " MovedMessages._skipped"
     ),
     "recent nodes": (

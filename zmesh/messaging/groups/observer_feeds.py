@@ -264,6 +264,7 @@ class ObserverFeeds:
         self._unicast = unicast
         self._departed_nodes = away
         self._feeds_by_group: BoundedCache[str, list[ObserverFeed]] = BoundedCache(MAX_GROUPS)
+        runtime.group_caches.append(self._feeds_by_group.clear)
 
     def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
         """Add an observer, or remove it if ``request.groups`` is empty. Returns the feed only if it is new."""

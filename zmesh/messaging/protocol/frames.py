@@ -255,6 +255,10 @@ class TopicControlKind(enum.IntEnum):
     REPLAY = 6
     # The subscriber asks for the next page of retained messages, starting at ``position``.
     REPLAY_MORE = 7
+    # The publisher wants to forget an idle topic, whose last message is below ``position``.
+    FORGET = 8
+    # The subscriber answers FORGET: it remembers no position in the topic.
+    FORGOTTEN = 9
 
 
 class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):

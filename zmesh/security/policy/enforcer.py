@@ -688,6 +688,10 @@ class AccessControl:
         for call in list(self.on_policy):
             call()
 
+    def clear_publishers(self) -> None:
+        """Clear the cached decisions about publishers, which are kept for each group."""
+        self._allowed_publishers.clear()
+
     def mesh_changed(self) -> None:
         """Clear the cached decisions, because a node or an agent has joined, changed or left."""
         self.admitted.clear()

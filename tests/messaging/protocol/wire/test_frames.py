@@ -128,6 +128,7 @@ def test_a_small_message_costs_two_bytes_more_than_its_payload() -> None:
 def test_numbers_on_the_wire_are_those_of_the_types() -> None:
     assert [int(kind) for kind in Kind] == [*range(14), 15, 16, 17, 18]
     names = ["SUBSCRIBED", "POSITION", "REPAIR", "TAIL", "GONE", "UNSUBSCRIBED", "REPLAY", "REPLAY_MORE"]
+    names += ["FORGET", "FORGOTTEN"]
     assert [kind.name for kind in TopicControlKind] == names
     assert [int(kind) for kind in MessageType] == [0, 1, 2, 3, 4, 5]
     assert [int(priority) for priority in MessagePriority] == [0, 1, 2, 3]

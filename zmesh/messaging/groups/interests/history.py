@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -95,6 +95,11 @@ class _DroppedFrames:
         if len(self._last_marks) > MAX_MARKED_GROUPS:
             newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
             self._last_marks = {group: (at, first, group) for at, first, group in newest}
+
+    def forget(self, groups: Container[str]) -> None:
+        self.mark()
+        self._marks = deque(((at, first, group) for at, first, group in self._marks if group not in groups), MAX_MARKS)
+        self._last_marks = {group: mark for group, mark in self._last_marks.items() if group not in groups}
 
     def groups(self) -> Collection[str]:
         self.mark()
@@ -186,6 +191,11 @@ class FrameHistory:
         self._dropped.mark()
         self._older = _Segment()
         self._newer = _Segment()
+
+    def forget(self, groups: Collection[str]) -> None:
+        """Drop the marks of groups that have been idle for so long that the history has none of their frames."""
+        if groups:
+            self._dropped.forget(groups)
 
     def _rotate(self, now: float) -> None:
         self._dropped.mark()

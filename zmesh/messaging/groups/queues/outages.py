@@ -48,6 +48,7 @@ class Outages:
         # The nodes are in the order of their deaths, and so of their expiry.
         self.absent: dict[str, AbsentNode] = {}
         self._queues_by_group: BoundedCache[str, list[tuple[str, str]]] = BoundedCache(MAX_CACHED_GROUPS)
+        plane.runtime.group_caches += self._queues_by_group.clear, registry.table.index.clear_group_cache
 
     def peer_changed(self, node_id: str) -> None:
         """Begin or end a node's absence, according to its entry in the registry."""
