@@ -32,6 +32,22 @@ async def test_reading_a_value_again_and_again_changes_no_record(mesh):
 
 
 @directed
+async def test_brief_subscription_sends_each_publisher_only_its_end(mesh):
+    _, b = await mesh.node("a"), await mesh.node("b")
+
+    async def subscribe_and_close(count):
+        for _ in range(count):
+            async with b.network.topic("level", int).subscribe():
+                pass
+
+    await b.call(subscribe_and_close, 1)
+    await asyncio.sleep(5)
+    before = b.statistics.frames_sent
+    await b.call(subscribe_and_close, 50)
+    assert b.statistics.frames_sent - before < 75
+
+
+@directed
 async def test_lasting_subscription_is_listed_on_other_nodes_until_it_is_closed(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     events = await b.call(b.network.topic("level", int).subscribe)
@@ -73,7 +89,12 @@ async def test_reading_a_value_visits_no_other_topic(mesh, reader):
         for number in range(500):
             await a.network.topic(f"meters.{number}", int).publish(0)
 
+    async def join_many():
+        agent = await node.network.register_agent()
+        await asyncio.gather(*(agent.join_group(f"rooms.{number}") for number in range(200)))
+
     await count_calls()
     alone = await count_calls()
     await a.call(publish_to_many)
+    await node.call(join_many)
     assert await count_calls() < alone + 250
