@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 import zmesh
-from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import revoked_machine_in
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import MAX_LISTED, clock_time, summarized
 
 if TYPE_CHECKING:
-    from zmesh import Incident, NodeActivity
+    from zmesh import Incident
+    from zmesh.frontend.health import Concern
 
 # A list of more than ``MAX_LISTED`` nodes is cut to this many names.
 NAMED_NODES: Final = 8
@@ -95,14 +95,15 @@ def name_list(names: Sequence[str]) -> str:
 # -- incidents ---------------------------------------------------------------------------------------------------------
 
 
-def problem_finding(activity: NodeActivity, problem: Incident, names: AgentNames) -> Finding:
-    """Turn a node's problem into a finding. The finding of a failing agent includes the agent's last error."""
-    is_source_obvious = problem.source == activity.node_id or problem.source in problem.reason
-    what = problem.reason if is_source_obvious else f"{problem.source}: {problem.reason}"
-    errors = [text for agent_id, _, text in activity.errors if problem.source == names.of(agent_id)]
-    advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
-    text = f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}"
-    return Finding(FAULT, text, advice, subject=activity.node_id, cause=f"the problem {problem.kind}")
+def concern_finding(concern: Concern, is_well: bool | None = FAULT) -> Finding:
+    """Turn a problem into a finding, or with ``INCONCLUSIVE`` something that was not checked."""
+    if not concern.node_id:
+        return Finding(is_well, concern.text, concern.advice)
+    if not concern.since_ms:
+        cause = concern.kind.replace("_", " ")
+        return Finding(is_well, concern.text, concern.advice, subject=concern.node_id, cause=cause)
+    text = f"{concern.node_id}, since {clock_time(concern.since_ms)}: {concern.text}"
+    return Finding(is_well, text, concern.advice, subject=concern.node_id, cause=f"the problem {concern.kind}")
 
 
 def incident_finding(incident: Incident) -> Finding:

@@ -171,6 +171,8 @@ class IncidentKind(enum.StrEnum):
     """The event loop was blocked for seconds, or for a large share of the time."""
     AGENT_FAILING = "agent_failing"
     """An agent's handler often raises an exception or times out."""
+    CIRCUIT_OPEN = "circuit_open"
+    """This node's load-balanced requests avoid an agent, because too many of them have failed."""
     STOOD_STILL = "stood_still"
     """The whole process was stalled for several seconds."""
     BUSY_TOO_LONG = "busy_too_long"

@@ -235,6 +235,8 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # msgspec allows
     """Connections and handshakes that were refused because the peer is not a member, or is revoked."""
     audit_unsigned_s: int = 0
     """The age of this node's oldest entry in the audit log that no other node has signed."""
+    recent_losses: int = 0
+    """Messages lost in the last minute, by any cause but ``superseded`` and ``lagging_subscriber``."""
     # The remaining fields are counters too, although they are not part of ``Counters``.
     lost_superseded: int = 0
     """Messages for a latest-only subscriber that were replaced by newer messages."""
@@ -273,6 +275,11 @@ class NodeActivity(Struct, frozen=True, kw_only=True):
     """For up to 100 agents, by id: how many handlers raised an exception, and how many requests timed out."""
     errors: list[tuple[int, int, str]] = []
     """The latest distinct errors, newest first, as (agent id, epoch ms, text). This needs ``administer``."""
+    sent: dict[int, int] = {}
+    """For the 100 busiest senders, by id: their messages, requests and publications, but not their answers.
+
+    A node counts these from the first call of ``activity``, until two minutes pass without one.
+    """
 
 
 class ControlStatistics(Struct, frozen=True):

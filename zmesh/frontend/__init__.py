@@ -6,6 +6,7 @@
 - ``json_input.py``: handles JSON that is nested too deeply, or has lone surrogates.
 - ``schemas.py``: reads the unions and references of JSON schemas.
 - ``token_expiry.py``: reports the tokens that are in use and about to expire.
+- ``health.py``: what it means that a mesh is healthy.
 - ``state.py``: reading, writing and watching shared state.
 - ``state_rows.py``, ``state_edits.py``: shared state as operators see it, and the checks of their writes.
 - ``topics.py``: listing topics, observing them, and subscribing to them for a client.

@@ -13,6 +13,7 @@ so it is the same for all frontends. ``app(network)`` returns an ASGI applicatio
 - ``validation.py``: validates values against the JSON schemas that clients declare.
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
+- ``scraped_health.py``: asks the other nodes about the mesh's health, for the metrics.
 - ``services/``: the operations that all frontends share, beside those of ``zmesh.frontend``.
 - ``http/``, ``websocket/``, ``zeromq/``, ``mcp/``, ``a2a/``: the frontends.
 - ``static/``: the dashboard, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.

@@ -26,7 +26,9 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Counters, Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
+from zmesh.frontend.health import ConcernKind, HealthState, MeshHealth
 from zmesh.frontend.token_expiry import expiring_tokens
+from zmesh.gateway.scraped_health import ScrapedHealth
 from zmesh.node.network import node_of
 from zmesh.security.keystore import Keystore
 
@@ -75,6 +77,7 @@ GAUGES: Final[Mapping[str, str]] = {
     ),
     "durable_outbox_bytes": "Outgoing durable messages, stored until their receivers have stored or handled them.",
     "durable_inbox_bytes": "Incoming durable messages queued for handlers.",
+    "recent_losses": "Messages lost in the last minute.",
     "audit_unsigned_s": "Age of the node's oldest entry in the audit log that no other node has countersigned.",
 }
 # This maps each ``Statistics`` field to its value for the ``cause`` label in the metric ``zmesh_refusals_total``.
@@ -104,24 +107,32 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 _store_reports: Final[WeakKeyDictionary[AgentNetwork, NodeActivity]] = WeakKeyDictionary()
 # This maps each network to the backlogs that it has collected for the latest scrape.
 _backlogs: Final[WeakKeyDictionary[AgentNetwork, list[CapabilityBacklog]]] = WeakKeyDictionary()
+# This maps each network to the reports from which it judges the health of its mesh.
+_health: Final[WeakKeyDictionary[AgentNetwork, ScrapedHealth]] = WeakKeyDictionary()
 
 
-async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
-    """Return the mesh's job counts, or an empty list if the Raft store does not answer.
+async def counted_jobs(network: AgentNetwork) -> list[JobCounts] | None:
+    """Return the mesh's job counts, or None if the Raft store does not answer.
 
-    This also updates the other metrics that need a request: the backlogs of capabilities, the size of the store, and
-    the role and the problems of the process that runs this machine's Raft replica for ``zmesh-node --agent``.
+    This also updates the other metrics that need a request: the mesh's health, the backlogs of capabilities, the size
+    of the store, and the role and the problems of the process that runs this machine's Raft replica for
+    ``zmesh-node --agent``.
     """
     if not network.is_joined:
-        return []
-    await asyncio.gather(_ask_store_node(network), _ask_senders(network))
+        return None
+    await asyncio.gather(_ask_store_node(network), _ask_senders(network), _ask_for_health(network))
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
             # The store's client remembers this measurement, and ``_store_usage`` reads it from there.
             await network.state.strong_usage()
             return await network.jobs.counts()
     except NetworkError, TimeoutError:
-        return []
+        return None
+
+
+async def _ask_for_health(network: AgentNetwork) -> None:
+    with suppress(NetworkError):  # The node has left meanwhile.
+        await _health.setdefault(network, ScrapedHealth()).refresh(network)
 
 
 async def _ask_senders(network: AgentNetwork) -> None:
@@ -147,7 +158,7 @@ def _store_node(network: AgentNetwork) -> NodeRecord | None:
     return next((record for record in network.registry.records_up() if record.node_id == name), None)
 
 
-def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
+def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] | None = None) -> tuple[bytes, str]:
     """Return ``(body, media type)`` for the response to a Prometheus scrape.
 
     ``accept`` is the request's Accept header, and ``jobs`` is the result of ``counted_jobs``.
@@ -177,8 +188,8 @@ class MeshCollector(Collector):
 
     Create the collector in the network's event loop. It has metrics only while the node is in a mesh.
 
-    Any thread may scrape it. On the event loop's own thread, the job counts lag by one scrape, because that thread
-    cannot block to read them from the Raft store.
+    Any thread may scrape it. On the event loop's own thread, the job counts and the health lag by one scrape, because
+    that thread cannot block to ask for them.
     """
 
     def __init__(self, network: AgentNetwork) -> None:
@@ -187,7 +198,7 @@ class MeshCollector(Collector):
         self._tasks = Tasks(
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )
-        self._jobs: list[JobCounts] = []
+        self._jobs: list[JobCounts] | None = None
         self._counting: asyncio.Task[None] | None = None
 
     def collect(self) -> Iterable[Metric]:
@@ -227,7 +238,7 @@ class MeshCollector(Collector):
         return answer.result(LOOP_TIMEOUT_S)
 
 
-def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
+def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts] | None) -> list[Metric]:
     if not network.is_joined:
         return []
     # Every metric has these labels.
@@ -242,13 +253,14 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         # ``_tokens`` also updates the node's problems, so it must come before ``_problems``.
         _tokens(network, base_labels),
         *_problems(network, store_report, base_labels),
+        *_mesh_health(_health.get(network, ScrapedHealth()).assess(network, jobs), base_labels),
         *_refusals(network, statistics, base_labels),
         *_audit(network, base_labels),
         *_certificates(network, base_labels),
         *_members(network, base_labels),
         *_strong_store(statistics, store_report, base_labels),
         *_store_usage(network, base_labels),
-        *_jobs(jobs, base_labels),
+        *_jobs(jobs or (), base_labels),
         *_capabilities(_backlogs.get(network, []), base_labels),
         *_disk(network, base_labels),
     ]
@@ -298,6 +310,18 @@ def _problems(
     for kind, count in counts.items():
         family.add_metric([*base_labels.values(), kind], count)
     yield family
+
+
+def _mesh_health(health: MeshHealth, base_labels: Mapping[str, str]) -> Iterator[Metric]:
+    states = GaugeMetricFamily("zmesh_health", "1 for the mesh's current state.", labels=[*base_labels, "state"])
+    for state in HealthState:
+        states.add_metric([*base_labels.values(), state.value], int(state is health.state))
+    kinds = GaugeMetricFamily("zmesh_mesh_problems", "Problems of the mesh, by kind.", labels=[*base_labels, "kind"])
+    for kind, count in Counter(str(problem.kind) for problem in health.problems).items():
+        kinds.add_metric([*base_labels.values(), kind], count)
+    yield from (states, kinds)
+    letters = sum(problem.count for problem in health.problems if problem.kind == ConcernKind.DEAD_LETTERS)
+    yield _gauge("zmesh_dead_letters", "Dead letters that wait on the mesh's reachable machines.", letters, base_labels)
 
 
 def _gauge_name(field: str) -> str:

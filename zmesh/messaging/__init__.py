@@ -16,6 +16,7 @@ Modules:
 - ``waiters``: ``SendQueue``, and the tasks that wait for its credit, a lock or an acknowledgement.
 - ``received``: builds the message objects from incoming records.
 - ``pacing``: whether a message is sent at once, with the next batch, or coalesced with a dense stream.
+- ``send_meter``: counts what each agent sends, while a dashboard is open.
 - ``socket_waits``: how long a frame has waited in this node's socket, which counts towards TTLs and deadlines.
 - ``pending_requests``: requests that await a reply, and deadline propagation.
 - ``job_work``: the flag of requests that a job is waiting for, which a full store admits.

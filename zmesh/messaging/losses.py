@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.model import clean
-from zmesh.base.statistics import Counters
+from zmesh.base.statistics import FAULTY_LOSSES, Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
 from zmesh.messaging.pending_returns import PendingReturns
@@ -37,6 +37,8 @@ WARNING_INTERVAL_S: Final = 60.0
 QUIET_CAUSES: Final = frozenset(
     (LossCause.SUPERSEDED, LossCause.CANCELLED, LossCause.HANDLER_ERROR, LossCause.DEAD_LETTER)
 )
+# ``Statistics.recent_losses`` covers this many seconds.
+RECENT_S: Final = 60
 DROPPED_AT_STOP: Final = "the agent was closed while the message was in its mailbox"
 CANCELLED_AT_STOP: Final = "the node shut down while the handler was running"
 # The arguments are the outcome and an explanatory detail.
@@ -63,6 +65,7 @@ class Losses:
         agent_names: AgentNames,
     ) -> None:
         self.log = LossLog()
+        self.recent = RecentLosses(loop.time)
         self.warnings = LossWarnings(loop, node_id, agent_names)
         self.agent_names = agent_names
         # A message is *watched* if its sender awaits its outcome.
@@ -103,6 +106,8 @@ class Losses:
         # Newer causes have no counter, because ``Statistics`` reads them from the loss log.
         if hasattr(self._statistics, counter):
             setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
+        if counter in FAULTY_LOSSES:
+            self.recent.add(count)
         here = self._node_id
         loss = Loss(
             cause,
@@ -226,6 +231,28 @@ class UnloggedLosses(Struct):
     count: int = 0
     # The latest loss, with its topic and its remedy.
     latest: tuple[Loss, str | None, str] | None = None
+
+
+class RecentLosses:
+    """Counts the losses of the last ``RECENT_S``, to the second. The loss log cannot, because it evicts entries."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._by_second: dict[int, int] = {}
+
+    def add(self, count: int) -> None:
+        second = int(self._clock())
+        if second not in self._by_second:
+            self._forget_old()
+        self._by_second[second] = self._by_second.get(second, 0) + count
+
+    def total(self) -> int:
+        self._forget_old()
+        return sum(self._by_second.values())
+
+    def _forget_old(self) -> None:
+        oldest = int(self._clock()) - RECENT_S
+        self._by_second = {second: count for second, count in self._by_second.items() if second >= oldest}
 
 
 class LossWarnings:

@@ -19,6 +19,7 @@ from zmesh.base.records import RecentAgents
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.messaging.losses import Losses
+from zmesh.messaging.send_meter import SendMeter
 from zmesh.messaging.socket_waits import MIN_STALL_S, SocketWaits
 from zmesh.messaging.tracing import Tracing
 from zmesh.registry.registrations import OwnRegistrations
@@ -79,6 +80,7 @@ class NodeRuntime:
         self.statistics = Counters()
         # The ids of the agents that are busy, or have just had a message or a failure: see ``Mailboxes.busy``.
         self.active_agents: dict[int, None] = {}
+        self.send_meter = SendMeter(self.clock)
         # This node's workers count their finished jobs here.
         self.ended_jobs = {"done": 0, "failed": 0}
         self.history = HistoryRecorder(self.clock, self.wall_ms)

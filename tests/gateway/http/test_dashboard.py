@@ -189,6 +189,9 @@ def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_
     expected["exp_samples"] += [
         {"labels": f'{{alertname="Zmesh{of}Full"}}', "value": 1} for of in ("Store", "JobQueue")
     ]
+    for node in "ab":
+        series.append({"series": f'zmesh_mesh_problems{{node_id="{node}",kind="dead_letters"}}', "values": "1+0x40"})
+    expected["exp_samples"].append({"labels": '{alertname="ZmeshUnhealthy"}', "value": 1})
     tests = [{"interval": "15s", "input_series": series, "promql_expr_test": [expected]}]
     path = tmp_path / "alerts.json"
     path.write_text(json.dumps({"rule_files": [str(STATIC / "alerts.yml")], "tests": tests}), encoding="utf-8")

@@ -19,6 +19,7 @@ from tests.gateway.support.browsers import PATIENCE_MS, chromium, open_view, ope
 from tests.gateway.support.strange_agent import SCRIPT
 from tests.tools.programs import run, start_node
 from zmesh.base.model import MeshStatus, NodeInfo, NodeStatus, now_ms
+from zmesh.frontend.health import Concern, HealthState, MeshHealth, offline_concerns
 from zmesh.gateway.services.mesh_view import LiveMesh, LiveNode, NodeRates
 from zmesh.security import AuditEntry, AuditEvent
 from zmesh.security.keystore import Keystore
@@ -247,7 +248,7 @@ def test_all_requests_stay_below_the_prefix_of_a_reverse_proxy(served: Served) -
 
 
 def snapshot_of_200_nodes() -> LiveMesh:
-    """25 machines with 8 workers each, of which one is silent, and three processes that have ended."""
+    """25 machines with 8 workers each, of which one is silent, and three processes that have ended as expected."""
     now = now_ms()
     rates = NodeRates(**dict.fromkeys(NodeRates.__struct_fields__, 12))
 
@@ -258,7 +259,7 @@ def snapshot_of_200_nodes() -> LiveMesh:
     names = [f"host-{machine}/{worker}" for machine in range(1, 26) for worker in range(1, 9)]
     ended = [
         node("host-1/left", NodeStatus.DISCONNECTED, has_left=True),
-        node("host-1/crashed", NodeStatus.DISCONNECTED, last_heartbeat=now - 61_000),
+        node("host-2/left", NodeStatus.DISCONNECTED, has_left=True),
         node("container", NodeStatus.DISCONNECTED, last_heartbeat=now - 61_000, is_ephemeral=True),
     ]
     return LiveMesh(
@@ -267,6 +268,7 @@ def snapshot_of_200_nodes() -> LiveMesh:
         mesh="default",
         version="",
         status=MeshStatus(),
+        health=MeshHealth(HealthState.UNHEALTHY, [Concern(kind="node_missing", node_id=names[-1], text="silent")], []),
         nodes=[*map(node, names[:-1]), node(names[-1], NodeStatus.INACTIVE), *ended],
         agents=[],
         agent_count=0,
@@ -296,7 +298,8 @@ def test_an_offline_machine_and_a_store_node_are_explained(served: Served) -> No
     large = snapshot_of_200_nodes()
     first = large.nodes[0]
     store = replace(first, info=replace(first.info, node_id="host-1/store"))
-    snapshot = replace(large, nodes=[first, store], offline_machines=["lamp"])
+    health = MeshHealth(HealthState.UNKNOWN, [], list(offline_concerns(["lamp"])))
+    snapshot = replace(large, health=health, nodes=[first, store], offline_machines=["lamp"])
     event = b"event: mesh\ndata: " + msgspec.json.encode(snapshot) + b"\n\n"
     with opened(served.browser) as page:
         page.route("**/v1/live", lambda route: route.fulfill(body=event))

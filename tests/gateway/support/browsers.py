@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -14,6 +15,7 @@ from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
 
 from tests.gateway.support.gateways import gateway, new_token
 from tests.gateway.support.threads import in_background
+from tests.support.namespaces import Machine
 from zmesh import AgentNetwork
 
 FLAGS: Final = (
@@ -24,17 +26,25 @@ PATIENCE_MS: Final = 60_000
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(launcher: Path | None = None) -> Iterator[Browser]:
     """A browser without a window. Skips the test where there is none."""
     path = shutil.which("chromium")
     if path is None:
         pytest.skip("there is no chromium here: apt-get install chromium")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=list(FLAGS))
+        browser = playwright.chromium.launch(executable_path=launcher or path, args=list(FLAGS))
         try:
             yield browser
         finally:
             browser.close()
+
+
+def launcher_inside(machine: Machine, directory: Path) -> Path:
+    """A script that starts Chromium on a machine, whose loopback interface only its own programs reach."""
+    script = directory / "chromium"
+    script.write_text(f'#!/bin/sh\nexec {shlex.join(machine.inside(["chromium"]))} "$@"\n', encoding="utf-8")
+    script.chmod(0o755)
+    return script
 
 
 @contextmanager

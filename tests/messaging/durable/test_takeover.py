@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -100,6 +101,26 @@ async def test_messages_for_an_id_that_nobody_has_are_a_problem_at_their_sender(
     assert waiting(a)[0].endswith("start an agent with the id 9")
     await a.agent(9, handler=Worker())
     await mesh.until(lambda: not waiting(a), 3.0)
+
+
+@pytest.mark.parametrize("to", [9, WORK, None], ids=["id", "capability", "queue"])
+@partial(directed, longest_s=200)
+async def test_messages_for_an_agent_that_is_cut_off_name_its_node(mesh, to):
+    a = await mesh.node("a")
+    await hire(await mesh.node("vault"), Worker(), 9)
+    sender = await Sender.on(a)
+    await give(sender, to, [b"first"])
+    await asyncio.sleep(1.0)
+    with mesh.partition("vault"):
+        await give(sender, to, [b"second"])
+        await mesh.until(lambda: waiting(a), WAITING_S + 10.0)
+        (reason,) = waiting(a)
+        assert "is on the unreachable node vault" in reason
+        assert "start" not in reason
+        # By now, the registry has forgotten what the node has served.
+        await asyncio.sleep(60)
+        assert "vault" in waiting(a)[0].partition("start")[0]
+    await mesh.until(lambda: not waiting(a), 60.0)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.tools.commands.doctor import check_dead_letters
+from zmesh.tools.commands.doctor import check_problems
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/durable-messages.md"
 HOUR_S = 3600
@@ -178,9 +178,10 @@ async def test_doctor_reports_dead_letters_for_as_long_as_they_exist(mesh):
     await a.call(a.network.apply_policy, b'[admins]\nnodes = ["b"]\nmay.do = "everything"\n')
     await b.start()
     await asyncio.sleep(3)
-    assert [each.text for each in await a.call(check_dead_letters, a.network)] == ["b has 2 dead letters"]
+    findings = await a.call(check_problems, a.network)
+    assert [each.text for each in findings] == ["no ongoing problems on a", "b has 2 dead letters"]
     await b.call(b.network.purge_dead_letters)
-    assert await a.call(check_dead_letters, a.network) == []
+    assert [each.text for each in await a.call(check_problems, a.network)] == ["no ongoing problems on a, b"]
 
 
 @pytest.mark.slow

@@ -62,6 +62,7 @@ PAGE_FILES: Final = (
     "state.js",
     "operations.js",
     "mesh.js",
+    "status.js",
     "routes.js",
     "gateway.js",
     "session.js",
@@ -115,7 +116,7 @@ class Leaders(Struct, frozen=True):
 
 @operation("GET", "/v1/live", NoParams, {"mesh": LiveMesh})
 async def live(request: Request, _: NoParams) -> Response:
-    """The nodes and agents of the mesh with their rates, queues, problems and failures, once per second."""
+    """The health of the mesh, and its nodes and agents with their rates, queues and failures, once per second."""
     caller = caller_of(request)
 
     async def views() -> Events:
@@ -124,6 +125,8 @@ async def live(request: Request, _: NoParams) -> Response:
             agent_count = whole.agent_count - len(whole.agents) + len(shown)
             functions = {name: nodes for name, nodes in whole.functions.items() if caller.may(ASK, name)}
             view = replace(whole, agents=shown, agent_count=agent_count, functions=functions)
+            if len(functions) < len(whole.functions):
+                view = replace(view, hides_functions=True)
             if not caller.may(Act.ADMINISTER, "the mesh"):
                 view = view.without_details()
             yield "mesh", view

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from heapq import nsmallest
 from math import ceil, inf
-from time import monotonic
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -33,8 +32,18 @@ from zmesh.base.model import MeshStatus, is_builtin, now_ms
 from zmesh.base.process.tasks import MAX_QUERIED, Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
+from zmesh.frontend.health import (
+    Concern,
+    ConcernKind,
+    MeshHealth,
+    NodeReport,
+    admitted_machines,
+    assess,
+    count_dead_letters,
+    kind_of_obstacle,
+    offline_machines,
+)
 from zmesh.gateway.services.functions import FUNCTION_KEY
-from zmesh.node.network import node_of
 from zmesh.security import Machine
 
 INTERVAL_S: Final = 1.0
@@ -48,6 +57,18 @@ LONGEST_S: Final = 10.0
 UNANSWERED_S: Final = 2.0
 # Two samples give a rate if they are at most this far apart. The limit grows if nodes take turns.
 RECENT_S: Final = 5.0
+# Samples that are closer together, as after a page is reloaded, would give an erratic rate.
+MIN_GAP_S: Final = 0.25
+# The dead letters of a node are counted at most this often, because that reads from its disk.
+COUNT_INTERVAL_S: Final = 2.0
+# The texts of these concerns say no more than the list of nodes, and a number.
+PUBLIC_KINDS: Final = (
+    ConcernKind.NODE_MISSING,
+    ConcernKind.NO_RESPONSE,
+    ConcernKind.DEAD_LETTERS,
+    ConcernKind.NODE_NOT_CHECKED,
+    ConcernKind.JOBS_NOT_CHECKED,
+)
 WITHHELD: Final = "details are only shown to tokens with the 'administer' permission"
 
 
@@ -56,6 +77,8 @@ class NodeRates(Struct, frozen=True, kw_only=True):
 
     # The node sends this many messages, requests and answers per second.
     sent: float
+    # The node's agents send this many of their own messages, requests and publications per second.
+    sent_by_agents: float
     # The node hands this many messages per second to its agents.
     handled: float
     bytes_sent: float
@@ -79,10 +102,12 @@ class LiveNode(Struct, frozen=True):
 
     info: NodeInfo
     rates: NodeRates | None
-    # The problems are None if the node was not asked, or is silent for no known reason.
+    # The problems are None if the node has not answered recently.
     problems: list[Incident] | None = None
     # This is true if the node was asked, and has not answered for ``UNANSWERED_S``.
     is_unanswered: bool = False
+    # The node has lost this many messages in the last minute.
+    recent_losses: int | None = None
 
 
 class LiveAgent(Struct, frozen=True):
@@ -93,7 +118,7 @@ class LiveAgent(Struct, frozen=True):
     handled: float | None
     # This many messages wait for the agent, or are being handled.
     waiting: int | None
-    # The circuit breaker is "open" while this node skips the agent because it fails too often.
+    # The circuit breaker is "open" while any node skips the agent because it fails too often.
     breaker: str
     # This counts the agent's handler errors and timed-out requests since it was registered.
     failures: int | None = None
@@ -105,6 +130,8 @@ class LiveAgent(Struct, frozen=True):
     is_failing: bool = False
     # This is true for an agent that zmesh has registered for its own use.
     is_builtin: bool = False
+    # The agent sends this many messages, requests and publications per second.
+    sent: float | None = None
 
 
 class LiveMesh(Struct, frozen=True, kw_only=True):
@@ -116,6 +143,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     version: str
     # The status says whether nodes are unreachable.
     status: MeshStatus
+    health: MeshHealth
     nodes: list[LiveNode]
     # Only the first ``MAX_AGENTS`` agents are listed.
     agents: list[LiveAgent]
@@ -130,12 +158,20 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     round_s: float = INTERVAL_S
     # These machines are admitted, but run no node.
     offline_machines: list[str] = []
+    # These say what the caller's token may not see: the texts of problems and errors, and some functions.
+    hides_details: bool = False
+    hides_functions: bool = False
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
 
         def withheld(problem: Incident) -> Incident:
-            return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
+            return replace(problem, source="", reason=_withheld_text(problem.kind))
+
+        def withheld_concern(concern: Concern) -> Concern:
+            if concern.kind in PUBLIC_KINDS:
+                return concern
+            return replace(concern, source="", text=_withheld_text(concern.kind), advice="")
 
         # With ``and``, a list that is None stays None, which means "unknown".
         nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
@@ -143,14 +179,35 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
         # One entry shows that jobs are stuck. Without their texts, further entries would add little.
         jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
         offline = ["(name withheld)"] * len(self.offline_machines)
-        return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs, offline_machines=offline)
+        problems = list(map(withheld_concern, self.health.problems))
+        unchecked = list(map(withheld_concern, self.health.unchecked))
+        return replace(
+            self,
+            health=MeshHealth(self.health.state, problems, unchecked),
+            nodes=nodes,
+            agents=agents,
+            jobs_without_worker=jobs,
+            offline_machines=offline,
+            hides_details=True,
+        )
+
+
+def _withheld_text(kind: str) -> str:
+    return f"{kind.replace('_', ' ')}; {WITHHELD}"
 
 
 class _Sample(NamedTuple):
-    """The counters of one node, and the monotonic time at which they arrived."""
+    """The counters of one node, and the loop's time at which they arrived."""
 
     at: float
     activity: NodeActivity
+
+
+class _LetterCount(NamedTuple):
+    """A node's ``NodeReport.dead_letters``, and the loop's time at which they arrived."""
+
+    at: float
+    by_node: dict[str, int] | None
 
 
 class MeshSampler:
@@ -183,8 +240,12 @@ class MeshSampler:
 
         # The task that counts the jobs, its latest result, and the time of that result.
         self._counting: asyncio.Task[None] | None = None
-        self._job_problems: list[Incident] | None = None
+        self._job_counts: list[JobCounts] | None = None
         self._counted_at = 0.0
+
+        # For each node, the running task that counts its dead letters, and the latest result.
+        self._counting_letters: dict[str, asyncio.Task[None]] = {}
+        self._letters: dict[str, _LetterCount] = {}
 
         # The other machines that should be running, and when that list was read from the disk.
         self._admitted: list[Machine] = []
@@ -212,9 +273,13 @@ class MeshSampler:
             if not self._watchers and self._counting is not None:
                 self._counting.cancel()
                 self._counting = None
+            if not self._watchers:
+                for counting in self._counting_letters.values():
+                    counting.cancel()
+                self._counting_letters.clear()
 
     async def _view(self) -> LiveMesh:
-        now = monotonic()
+        now = _now()
         if self._sampling is None or now - self._sampled_at > INTERVAL_S / 2:
             # Unsupervised: each watcher awaits this task, and gets its failure.
             self._sampling = asyncio.create_task(self._sample_mesh())
@@ -226,35 +291,38 @@ class MeshSampler:
 
     async def _sample_mesh(self) -> LiveMesh:
         network = self._network
-        if monotonic() > self._admitted_at + RECENT_S:
-            self._admitted = await node_of(network).propagation.expected()
-            self._admitted_at = monotonic()
+        if _now() > self._admitted_at + RECENT_S:
+            self._admitted = await admitted_machines(network)
+            self._admitted_at = _now()
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
         # Asking all other nodes once takes this many samples.
         polls_per_round = max(1, ceil((len(present) - 1) / MAX_QUERIED))
         asked = self._next_to_poll(present)
-        jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
+        jobs, answers = await asyncio.gather(self._recent_job_counts(), asyncio.gather(*map(self._ask, asked)))
         self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * polls_per_round)
 
         # Each node's rates come from its (previous, latest) samples.
         sample_pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
         agents = network.registry.agents()
         info = network.info()
+        reports = {name: self._report(name, RECENT_S * polls_per_round) for name in present}
+        offline = offline_machines(network, self._admitted)
         return LiveMesh(
             at_ms=now_ms(),
             node_id=info.node_id,
             mesh=info.mesh,
             version=__version__,
             status=network.coordinator.status(),
+            health=assess(network, reports, jobs, offline),
             nodes=[self._node(node, sample_pairs.get(node.node_id)) for node in nodes],
             agents=self._agents(agents[:MAX_AGENTS], sample_pairs),
             agent_count=len(agents),
             traffic=[flow for pair in sample_pairs.values() for flow in _traffic(*pair)],
-            jobs_without_worker=jobs,
+            jobs_without_worker=None if jobs is None else _obstacles(jobs),
             functions=_nodes_by_function(agents),
             round_s=polls_per_round * INTERVAL_S,
-            offline_machines=_offline_machines(self._admitted, nodes),
+            offline_machines=offline,
         )
 
     def _next_to_poll(self, present: list[str]) -> list[str]:
@@ -262,7 +330,7 @@ class MeshSampler:
 
         A node that has only just failed to answer is asked again first.
         """
-        now = monotonic()
+        now = _now()
         own = self._network.node_id
         self._asked_at = {name: self._asked_at.get(name, -inf) for name in present if name != own}
 
@@ -276,26 +344,29 @@ class MeshSampler:
 
     def _add_samples(self, present: list[str], answers: Mapping[str, _Sample | None], max_age_s: float) -> None:
         """Store the answers of this poll, in which None stands for no answer. Forget the nodes that are gone."""
-        oldest = monotonic() - max_age_s
+        oldest = _now() - max_age_s
         # Keep the recent samples, so that one late answer does not make the problems of a node vanish from the page.
         samples: dict[str, _Sample] = {}
         for name in present:
             sample = self._samples.get(name)
             if sample is not None and sample.at > oldest:
                 samples[name] = sample
+        self._letters = {name: self._letters[name] for name in present if name in self._letters}
         self._silent_since = {name: self._silent_since[name] for name in present if name in self._silent_since}
 
         # A node that was not asked keeps its pair of samples, and so its rates. One that has answered gets a new pair.
-        self._earlier = {name: old for name, old in self._earlier.items() if name in samples and name not in answers}
+        self._earlier = {name: old for name, old in self._earlier.items() if name in samples}
         for name, answer in answers.items():
-            if answer is not None:
-                if name in samples:
-                    self._earlier[name] = samples[name]
-                samples[name] = answer
+            if answer is None:
+                self._earlier.pop(name, None)
+                continue
+            if name in samples and answer.at - samples[name].at >= MIN_GAP_S:
+                self._earlier[name] = samples[name]
+            samples[name] = answer
         self._samples = samples
 
-    async def _jobs_without_worker(self) -> list[Incident] | None:
-        """The functions whose jobs cannot continue; None without a recent count.
+    async def _recent_job_counts(self) -> list[JobCounts] | None:
+        """The jobs of each function; None without a recent count.
 
         The count runs in a task of its own. With many jobs it takes longer than a sample, and a store that is down must
         not delay the page.
@@ -303,69 +374,98 @@ class MeshSampler:
         if self._counting is None or self._counting.done():
             self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the dashboard")
         await asyncio.wait((self._counting,), timeout=NODE_TIMEOUT_S)
-        return self._job_problems if monotonic() - self._counted_at < RECENT_S else None
+        return self._job_counts if _now() - self._counted_at < RECENT_S else None
 
     async def _count_jobs(self) -> None:
         try:
-            counts = await self._network.jobs.counts()
+            self._job_counts = await self._network.jobs.counts()
         except NetworkError:
-            self._job_problems = None
-            return
-        self._counted_at = monotonic()
-        self._job_problems = [
-            Incident(kind=_kind_of_obstacle(each), source=each.function, reason=each.obstacle, count=1)
-            for each in counts
-            if each.obstacle
-        ]
+            self._job_counts = None
+        self._counted_at = _now()
 
     async def _ask(self, node_id: str) -> _Sample | None:
-        began = monotonic()
+        began = _now()
         try:
             activity = await self._network.activity(node_id, NODE_TIMEOUT_S)
         except NetworkError:
             self._silent_since.setdefault(node_id, began)
             return None
         self._silent_since.pop(node_id, None)
-        return _Sample(monotonic(), activity)
+        sample = _Sample(_now(), activity)
+
+        # The count runs in a task of its own, because a slow disk or a large replay must not delay the page.
+        known = self._letters.get(node_id)
+        is_due = known is None or sample.at - known.at > COUNT_INTERVAL_S
+        if is_due and node_id not in self._counting_letters:
+            counting = self._tasks.spawn(self._count_letters(node_id), "counting dead letters for the dashboard")
+            self._counting_letters[node_id] = counting
+            await asyncio.wait((counting,), timeout=began + NODE_TIMEOUT_S - sample.at)
+        return sample
+
+    async def _count_letters(self, node_id: str) -> None:
+        try:
+            by_node = await count_dead_letters(self._network, node_id, UNANSWERED_S)
+            self._letters[node_id] = _LetterCount(_now(), by_node)
+        finally:
+            self._counting_letters.pop(node_id, None)
+
+    def _is_unanswered(self, node_id: str) -> bool:
+        now = _now()
+        return now - self._silent_since.get(node_id, now) > UNANSWERED_S
+
+    def _report(self, node_id: str, max_age_s: float) -> NodeReport:
+        report = NodeReport(is_silent=self._is_unanswered(node_id))
+        if node_id in self._samples:
+            report = replace(report, activity=self._samples[node_id].activity)
+        letters = self._letters.get(node_id)
+        if letters is not None and _now() - letters.at < max_age_s + COUNT_INTERVAL_S:
+            report = replace(report, dead_letters=letters.by_node)
+        return report
 
     def _node(self, info: NodeInfo, pair: tuple[_Sample, _Sample] | None) -> LiveNode:
+        node = LiveNode(info, None if pair is None else _rates(*pair), None, self._is_unanswered(info.node_id))
         sample = self._samples.get(info.node_id)
-        now = monotonic()
-        is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
-        problems = None if sample is None else sample.activity.problems
-        cause = node_of(self._network).plane.runtime.incidents.lateness_cause(info.node_id) if is_unanswered else None
-        if cause is not None:
-            kind, clause = cause
-            reason = f"the node does not respond, probably because {clause}"
-            problems = [*(problems or ()), Incident(kind=kind, reason=reason, source=info.node_id, count=1)]
-        return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
+        if sample is None:
+            return node
+        return replace(node, problems=sample.activity.problems, recent_losses=sample.activity.statistics.recent_losses)
 
     def _agents(self, agents: list[AgentNode], sample_pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:
         breakers = {(route.agent_id, route.node_id): route.breaker for route in self._network.routes()}
+        problems = (problem for sample in self._samples.values() for problem in sample.activity.problems)
+        avoided = {problem.source for problem in problems if problem.kind == IncidentKind.CIRCUIT_OPEN}
         found = []
         for agent in agents:
-            handled = waiting = failed = None
+            handled = waiting = failed = sent = None
             if agent.node_id in sample_pairs:
                 earlier, later = sample_pairs[agent.node_id]
                 handled_before, _ = earlier.activity.agents.get(agent.agent_id, (0, 0))
                 handled_now, waiting = later.activity.agents.get(agent.agent_id, (0, 0))
                 handled = _rate(handled_before, handled_now, earlier, later)
+                sent_before = earlier.activity.sent.get(agent.agent_id, 0)
+                sent = _rate(sent_before, later.activity.sent.get(agent.agent_id, 0), earlier, later)
                 failed_before = earlier.activity.failures.get(agent.agent_id, 0)
                 failed_now = later.activity.failures.get(agent.agent_id, 0)
                 failed = _rate(failed_before, failed_now, earlier, later)
             breaker = breakers.get((agent.agent_id, agent.node_id), "closed")
-            live = LiveAgent(agent, handled, waiting, breaker, is_builtin=is_builtin(agent))
+            if f"{name_of(agent)} on {agent.node_id}" in avoided:
+                breaker = "open"
+            live = LiveAgent(agent, handled, waiting, breaker, is_builtin=is_builtin(agent), sent=sent)
             sample = self._samples.get(agent.node_id)
             found.append(live if sample is None else _with_failures(live, sample.activity, failed))
         return found
 
 
-def _offline_machines(admitted: list[Machine], nodes: list[NodeInfo]) -> list[str]:
-    """The machines that have no node in the mesh. A node that is cut off counts, because the page shows it as such."""
-    shown = {node.node_id.partition("/")[0] for node in nodes if not node.has_left}
-    # If an entry is only an additional name of a machine, ``home`` is that machine's main name.
-    main_names = {machine.name: machine.home or machine.name for machine in admitted}
-    return sorted(set(main_names.values()) - {main_names.get(name, name) for name in shown})
+def _now() -> float:
+    """The clock of the event loop, which a simulation replaces."""
+    return asyncio.get_running_loop().time()
+
+
+def _obstacles(counts: list[JobCounts]) -> list[Incident]:
+    return [
+        Incident(kind=kind_of_obstacle(queue), source=queue.function, reason=queue.obstacle, count=1)
+        for queue in counts
+        if queue.obstacle
+    ]
 
 
 def _nodes_by_function(agents: list[AgentNode]) -> dict[str, list[str]]:
@@ -402,6 +502,7 @@ def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:
 def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
     before = earlier.activity.statistics
     now = later.activity.statistics
+    sent_before = earlier.activity.sent
 
     def rate(*names: str) -> float:
         return _rate(
@@ -413,6 +514,10 @@ def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
 
     return NodeRates(
         sent=rate("messages_sent"),
+        sent_by_agents=sum(
+            _rate(sent_before.get(agent_id, 0), count, earlier, later)
+            for agent_id, count in later.activity.sent.items()
+        ),
         handled=rate("messages_delivered"),
         bytes_sent=rate("bytes_sent"),
         bytes_received=rate("bytes_received"),
@@ -430,12 +535,3 @@ def _traffic(earlier: _Sample, later: _Sample) -> Iterator[tuple[str, str, float
     for peer, count in later.activity.sent_to.items():
         if rate := _rate(before.get(peer, 0), count, earlier, later):
             yield later.activity.node_id, peer, rate
-
-
-def _kind_of_obstacle(counts: JobCounts) -> IncidentKind:
-    """The incident by which workers report the same reason, so that the page lists it once."""
-    if not counts.workers:
-        return IncidentKind.JOBS_WAITING
-    if counts.obstacle.startswith("no progress"):
-        return IncidentKind.QUEUE_STALLED
-    return IncidentKind.JOBS_BLOCKED if counts.blocked else IncidentKind.JOBS_UNDECODABLE

@@ -43,6 +43,12 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.node_id }} has the problem {{ $labels.kind }}: 'zmesh doctor' says what to do"
+      # Every node reports the health of the whole mesh, including the nodes that Prometheus does not scrape.
+      - alert: ZmeshUnhealthy
+        expr: max by (kind) (zmesh_mesh_problems) > 0
+        for: 5m
+        annotations:
+          summary: "The mesh has the problem {{ $labels.kind }}: 'zmesh doctor' says where, and what to do"
       # Every node reports the jobs of the whole mesh. A worker that restarts is back before this fires.
       - alert: ZmeshJobsWithoutWorker
         expr: max by (function) (zmesh_jobs_without_worker) > 0

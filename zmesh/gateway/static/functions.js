@@ -163,7 +163,7 @@ async function loadJobs(name) {
   return {
     "Next run": schedule && [[nextRun(schedule), href(["schedules"])]],
     Jobs: [...states.map((state) => link(`${whole.format(count[state])} ${state}`, state)), link("show all")],
-    Queue: count && fullness(count.queue_bytes, count.queue_limit_bytes),
+    Queue: counts ? count && fullness(count.queue_bytes, count.queue_limit_bytes) : "needs the permission administer",
   };
 }
 

@@ -120,6 +120,7 @@ export const jobList = {
       [...(counts ?? []), ...jobs].map((each) => each.function),
       filters.function ?? "",
     );
+    $("job-counts-note").hidden = Boolean(counts);
     showCounts((counts ?? []).filter((each) => each.function === (filters.function ?? each.function)));
     fillJobs($("job-list"), withChildrenGrouped(jobs.slice(0, PAGE_SIZE)), queryOf(filters) ? "No job matches." : none);
     $("newest-jobs").hidden = !filters.before;

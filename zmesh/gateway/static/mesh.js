@@ -1,4 +1,5 @@
-// What the views derive from a snapshot of `GET /v1/live`: machines, health, names and problems.
+// What the views derive from a snapshot of `GET /v1/live`: machines, names and lists of problems.
+// What is healthy is not decided here, but by the gateway.
 
 import { functionHref } from "./routes.js";
 import { clock, plural } from "./tables.js";
@@ -35,12 +36,13 @@ export function meshOf(snapshot) {
   const agents = groupBy(snapshot.agents, ({ info }) => info.node_id);
   const served = Object.entries(snapshot.functions).flatMap(([name, nodes]) => nodes.map((node) => ({ name, node })));
   const functions = groupBy(served, ({ node }) => node);
+  const troubled = new Set(snapshot.health.problems.map((problem) => problem.node_id));
   const all = snapshot.nodes.map((node) => {
     const name = node.info.node_id;
     const own = agents.get(name) ?? [];
     const serves = new Map(own.flatMap(({ info }) => info.capabilities.map((capability) => [capability, undefined])));
     for (const each of functions.get(name) ?? []) serves.set(each.name, functionHref(each.name));
-    return { ...node, name, health: healthOf(node), agents: own, serves: [...serves].sort() };
+    return { ...node, name, health: stateOf(node.info, troubled.has(name)), agents: own, serves: [...serves].sort() };
   });
   all.sort((one, other) => compareNames(one.name, other.name));
   const hasDeparted = departureRule(snapshot);
@@ -59,25 +61,21 @@ export function meshOf(snapshot) {
     agent_count: mesh.agent_count - sum(departed, (node) => node.agents.length),
     problems: merged(problems, snapshot.round_s > 1),
     allProblems: problems,
+    dead_letters: sum(snapshot.health.problems, ({ kind, count }) => (kind === "dead_letters" ? count : 0)),
   };
 }
 
-function healthOf({ info, problems, is_unanswered: isUnanswered }) {
+function stateOf(info, hasProblem) {
   if (info.has_left) return "left";
-  return info.status === "active" && (isUnanswered || problems?.length) ? "troubled" : info.status;
+  return info.status === "active" && hasProblem ? "troubled" : info.status;
 }
 
-/** A crashed process is shown for a minute. A partition, or a permanent machine that is down, is shown while it lasts. */
-function departureRule({ nodes, status, at_ms: now }) {
-  const running = new Set(
-    nodes.filter(({ info }) => info.status !== "disconnected").map(({ info }) => machineOf(info.node_id)),
-  );
-  const unreachable = new Set(status.missing.map((each) => each.node_id));
+/** A node that is missing is shown while that lasts. An ephemeral one, which may vanish, is shown for a minute. */
+function departureRule({ health, at_ms: now }) {
+  const missing = new Set(health.problems.filter(({ kind }) => kind === "node_missing").map((each) => each.node_id));
   return ({ name, info }) => {
     if (info.has_left) return true;
-    if (info.status !== "disconnected" || unreachable.has(name) || now - info.last_heartbeat < CRASH_SHOWN_MS)
-      return false;
-    return info.is_ephemeral || running.has(machineOf(name));
+    return info.status === "disconnected" && !missing.has(name) && now - info.last_heartbeat >= CRASH_SHOWN_MS;
   };
 }
 
@@ -99,30 +97,19 @@ export const agentLink = (info) => [
   "function" in info.metadata && info.capabilities.length && functionHref(info.capabilities[0]),
 ];
 
-const UNANSWERED =
-  "The node sends heartbeats, but does not respond: its event loop is blocked, or the network is dropping its messages.";
-
-/** A problem that several nodes report with the same text is listed once. */
-function problemsOf({ node_id: gateway, nodes, jobs_without_worker: jobs }) {
+/** The gateway's problems. One that several nodes report with the same text is listed once. */
+function problemsOf({ health, agents }) {
+  const plainAgents = new Map(agents.map(({ info }) => [`agent ${info.agent_id}`, info]));
   const found = new Map();
-  const add = (node, key, since, text) => {
-    if (!found.has(key)) found.set(key, { kind: key.split(" ")[0], nodes: new Set(), since, text });
-    found.get(key).nodes.add(node);
-  };
-  for (const { name, info, agents, problems, is_unanswered: isUnanswered } of nodes) {
-    const isExplained = problems?.some(({ kind }) => ["overloaded", "no_more_files"].includes(kind));
-    if (isUnanswered && !isExplained && info.status !== "inactive") add(name, "unanswered", null, UNANSWERED);
-    for (const { kind, source, reason, at_ms: since } of problems ?? []) {
-      const agent = agents.find((each) => source === (each.info.name || `agent ${each.info.agent_id}`));
-      let text = source === name || reason.includes(source) ? reason : `${source}: ${reason}`;
-      if (agent?.info.capabilities.length && !agent.info.name)
-        text = text.replace(new RegExp(`${source}( \\(.*?\\)(?= ))?`), () => agentName(agent.info));
-      const error = kind === "agent_failing" && agent?.errors[0];
-      add(name, `${kind} ${text}`, since || null, error ? `${text}\n${oneLine(error[1])}` : text);
-    }
+  for (const { kind, node_id: node, source, text: reported, advice, since_ms: since } of health.problems) {
+    const agent = plainAgents.get(source);
+    const mention = agent?.capabilities.length && new RegExp(`${source}( \\(.*?\\)(?= ))?`);
+    const named = mention ? reported.replace(mention, () => agentName(agent)) : reported;
+    const text = advice ? `${named}\n${oneLine(advice)}` : named;
+    const key = `${kind} ${text}`;
+    if (!found.has(key)) found.set(key, { kind, nodes: new Set(), since: since || null, text });
+    if (node) found.get(key).nodes.add(node);
   }
-  for (const { kind, reason } of jobs ?? [])
-    if (!found.has(`${kind} ${reason}`)) add(gateway, `${kind} ${reason}`, null, reason);
   return [...found.values()];
 }
 
@@ -138,24 +125,16 @@ function merged(problems, isLarge) {
   }));
 }
 
-/** Empty only if every node has responded without a problem, no machine is off, and no job lacks a worker. */
-export function concernsOf({ nodes, problems, status, jobs_without_worker: jobs, offline_machines: offline }) {
-  const inState = (state) => nodes.filter(({ info }) => info.status === state);
-  const unwell = inState("active")
-    .flatMap((node) => node.agents)
-    .filter(({ info }) => info.status === "inactive").length;
-  const unchecked = inState("active").filter((node) => !node.problems && !node.is_unanswered).length;
-  return [
-    ...["inactive", "disconnected", "maintenance"].map(
-      (state) => inState(state).length && `${inState(state).length} ${STATE_NAMES[state]}`,
-    ),
-    offline.length && `${plural(offline.length, "machine")} offline`,
-    problems.length && plural(problems.length, "problem"),
-    unwell && `${unwell} ${unwell === 1 ? "agent fails its" : "agents fail their"} health check`,
-    unchecked && `${unchecked} not checked`,
-    status.has_majority === false ? "Raft store unavailable" : !jobs && "jobs not checked",
-  ].filter(Boolean);
+/** Says which nodes a figure leaves out, or "" if it has all. `hasFigure` tells whether a node has reported it. */
+export function gapsOf({ nodes }, hasFigure) {
+  const names = nodes.filter((node) => !hasFigure(node)).map((node) => node.name);
+  const more = names.length > MAX_NAMES ? ` and ${names.length - MAX_NAMES} more` : "";
+  return names.length ? `Not included, for lack of an answer: ${names.slice(0, MAX_NAMES).join(", ")}${more}.` : "";
 }
+
+/** What to add to a list of agents. */
+export const hiddenAgentsNote = (mesh) =>
+  mesh.hides_functions ? "Functions that this token may not call are not shown." : "";
 
 /** The sentences that explain the machines and nodes that users have not started, or cannot see. */
 export function explanationsOf({ nodes, offline_machines: offline }) {

@@ -1,9 +1,18 @@
 // The views of nodes and agents: the list of nodes by machine, one node, and the list of agents.
 
-import { sparkline } from "./charts.js";
 import { $, byIndex, write, writeFacts, writeOrHide } from "./elements.js";
 import { read } from "./gateway.js";
-import { STATE_NAMES, agentLink, agentName, compareNames, explanationsOf, groupBy, problemsOn, sum } from "./mesh.js";
+import {
+  STATE_NAMES,
+  agentLink,
+  agentName,
+  compareNames,
+  explanationsOf,
+  groupBy,
+  hiddenAgentsNote,
+  problemsOn,
+  sum,
+} from "./mesh.js";
 import { href, nodeHref } from "./routes.js";
 import {
   MAX_ROWS,
@@ -22,19 +31,9 @@ import {
   truncation,
 } from "./tables.js";
 
-const KEPT_SNAPSHOTS = 60; // there is one per second
 const MAX_EXPANDED_NODES = 40; // a longer list has only the machines and their unhealthy nodes
 const CONNECTIONS = { unix: "by Unix socket", tls: "by TLS", tcp: "by ZeroMQ" };
 
-const recent = []; // for each snapshot, the rates by node
-
-export function rememberRates({ nodes }) {
-  recent.push(new Map(nodes.map((node) => [node.name, node.rates])));
-  if (recent.length > KEPT_SNAPSHOTS) recent.shift();
-}
-
-export const lostInLastMinute = () =>
-  Math.round(sum(recent, (rates) => sum([...rates.values()], (each) => each?.lost)));
 export const nodeLink = (name) => [name, nodeHref(name)];
 const healthBadge = badge(({ health, note }) => [health, note ?? STATE_NAMES[health]]);
 
@@ -66,12 +65,8 @@ const NODE_COLUMNS = [
   healthBadge,
   text(({ info }) => info?.program ?? ""),
   links((row) => row.serves, 4),
+  rateColumn("sent_by_agents"),
   rateColumn("handled"),
-  (cell, { nodes }) =>
-    sparkline(
-      cell,
-      recent.map((rates) => sum(nodes, (node) => rates.get(node.name)?.handled)),
-    ),
   rateColumn("waiting"),
   rateColumn("delay_ms", milliseconds, (values) => Math.max(...values)),
 ];
@@ -146,7 +141,9 @@ export const nodePage = {
       "Relays for": mesh.nodes.filter((each) => each.info.relays.includes(name)).map((each) => nodeLink(each.name)),
       Zone: info.zone,
       Started: moment(info.incarnation),
-      "Messages per second": known(rates?.handled),
+      "Messages sent per second": known(rates?.sent_by_agents),
+      "Messages received per second": known(rates?.handled),
+      "Lost in the last minute": known(node.recent_losses),
       "Failures per second": known(rates?.failed),
       "Messages in flight": known(rates?.unacknowledged),
       "Request latency (p50)": milliseconds(rates?.request_ms),
@@ -155,7 +152,7 @@ export const nodePage = {
       "Traffic out": known(rates?.bytes_sent, bytes),
       Key: info.fingerprint,
     });
-    fillAgents($("node-agents"), node.agents, "No agents are listed for this node.");
+    fillAgents($("node-agents"), node.agents, hiddenAgentsNote(mesh) || "No agents are listed for this node.");
     const peers = groupBy(
       mesh.traffic.filter((each) => each.includes(name)),
       ([from, to]) => (from === name ? to : from),
@@ -175,7 +172,7 @@ export const nodePage = {
 
 function agentState({ info, breaker, is_failing: isFailing }) {
   if (isFailing) return ["troubled", "failing"];
-  return breaker === "closed" ? [info.status, STATE_NAMES[info.status]] : ["inactive", "circuit open"];
+  return breaker === "open" ? ["inactive", "circuit open"] : [info.status, STATE_NAMES[info.status]];
 }
 
 function agentDetails({ info }) {
@@ -189,6 +186,7 @@ const AGENT_COLUMNS = [
   ]),
   links(({ info }) => [nodeLink(info.node_id)]),
   badge(agentState),
+  text(({ sent }) => known(sent)),
   text(({ handled }) => known(handled)),
   text(({ waiting }) => known(waiting)),
   text(({ failures }) => known(failures)),
@@ -224,7 +222,9 @@ export const agentList = {
     const found = mesh.agents.filter(({ info }) =>
       matches(filters.q, ...info.capabilities, info.name, info.agent_id, info.node_id),
     );
-    fillAgents($("agent-list"), found, filters.q ? "No agent matches." : "There are no agents yet.");
-    writeOrHide($("agent-note"), truncation(filters.q ? found.length : mesh.agent_count, "agent"));
+    const none = mesh.hides_functions ? "There is no agent that this token may see." : "There are no agents yet.";
+    fillAgents($("agent-list"), found, filters.q ? "No agent matches." : none);
+    const shown = truncation(filters.q ? found.length : mesh.agent_count, "agent");
+    writeOrHide($("agent-note"), `${shown} ${hiddenAgentsNote(mesh)}`.trim());
   },
 };

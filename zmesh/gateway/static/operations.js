@@ -3,7 +3,7 @@
 import { runOnce } from "./actions.js";
 import { $, element, indented, reconcile, tracebackOf, write } from "./elements.js";
 import { call, read } from "./gateway.js";
-import { agentLink, oneLine } from "./mesh.js";
+import { agentLink, gapsOf, hiddenAgentsNote, oneLine } from "./mesh.js";
 import { nodeLink } from "./nodes.js";
 import {
   MAX_ROWS,
@@ -142,7 +142,9 @@ async function loadLeaders() {
 
 export const incidentList = { update: showFailures, load: loadIncidents };
 
-function showFailures({ agents }) {
+function showFailures(mesh) {
+  const { agents } = mesh;
+  const noErrors = mesh.hides_details ? "Errors need a token with the permission administer." : "–";
   const lastAt = (agent) => agent.errors[0]?.[0] ?? 0;
   const failing = agents.filter((agent) => agent.failures).sort((one, other) => lastAt(other) - lastAt(one));
   fill(
@@ -153,17 +155,21 @@ function showFailures({ agents }) {
       links(({ info }) => [agentLink(info), nodeLink(info.node_id)]),
       text(({ failures }) => amount(failures)),
       text(({ failed }) => known(failed, (rate) => `${amount(rate)}/s`)),
-      text(({ errors }) => errors.map(([at, words]) => `${moment(at)}: ${oneLine(words)}`).join("\n") || "–"),
+      text(({ errors }) => errors.map(([at, words]) => `${moment(at)}: ${oneLine(words)}`).join("\n") || noErrors),
     ],
-    "No agent reports a failure.",
+    `No agent reports a failure. ${hiddenAgentsNote(mesh)}`,
   );
 }
 
-async function loadIncidents(_route, { agents }) {
+async function loadIncidents(_route, mesh) {
+  const { agents } = mesh;
   const [losses, incidents] = await Promise.all([read("v1/losses"), read("v1/incidents")]);
   const names = new Map(agents.map(({ info }) => [`agent ${info.agent_id}`, info.capabilities[0] || info.name]));
   const named = (source) => names.get(source) || source;
   const party = (node, agent) => (agent === null ? (node ?? "?") : `${named(`agent ${agent}`)} on ${node ?? "?"}`);
+  const gaps = gapsOf(mesh, (node) => node.problems && !node.is_unanswered);
+  write($("losses-note"), `The latest of each running node, since it started. ${gaps}`);
+  const waiting = mesh.dead_letters ? ` From earlier, there are dead letters: ${whole.format(mesh.dead_letters)}.` : "";
   fill(
     $("losses"),
     losses,
@@ -174,7 +180,7 @@ async function loadIncidents(_route, { agents }) {
       text((each) => `${party(each.from_node, each.from_agent)} → ${party(each.to_node, each.to_agent)}`),
       text((each) => each.detail),
     ],
-    "No message was lost.",
+    `No running node has recorded a loss.${waiting}`,
   );
   fill(
     $("incident-list"),

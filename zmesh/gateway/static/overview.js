@@ -3,10 +3,10 @@
 import { $, element, reconcile, set, write, writeFacts, writeLinks } from "./elements.js";
 import { fillFunctions, summariesOf } from "./functions.js";
 import { read } from "./gateway.js";
-import { STATE_NAMES, compareNames, explanationsOf, machineOf, sum } from "./mesh.js";
-import { fillProblems, lostInLastMinute } from "./nodes.js";
+import { STATE_NAMES, compareNames, explanationsOf, gapsOf, machineOf, sum } from "./mesh.js";
+import { fillProblems } from "./nodes.js";
 import { href, nodeHref } from "./routes.js";
-import { amount, known, milliseconds, plural } from "./tables.js";
+import { amount, known, milliseconds, plural, whole } from "./tables.js";
 
 const MAX_FUNCTIONS = 6;
 const MAX_NAMED_NODES = 12; // in a larger mesh, each node is a square
@@ -27,13 +27,19 @@ export const overview = {
   update(mesh) {
     const rates = mesh.nodes.map((node) => node.rates).filter(Boolean);
     const total = (name) => (rates.length ? amount(sum(rates, (each) => each[name])) : "–");
+    const losses = mesh.nodes.map((node) => node.recent_losses).filter((count) => count !== null);
     fillProblems($("problems"), mesh.problems);
     writeFacts($("totals"), {
-      "Messages per second": total("handled"),
+      "Messages sent per second": total("sent_by_agents"),
+      "Messages received per second": total("handled"),
       "Messages in progress": total("waiting"),
-      "Latency (p50)": milliseconds(Math.max(0, ...rates.map((each) => each.request_ms))),
-      "Lost in the last minute": amount(lostInLastMinute()),
+      "Latency (p50, slowest node)": milliseconds(Math.max(0, ...rates.map((each) => each.request_ms))),
+      "Lost in the last minute": losses.length ? whole.format(sum(losses)) : "–",
+      "Dead letters": deadLetters(mesh),
     });
+    const period = mesh.round_s > 1 ? `${mesh.round_s} seconds` : "second";
+    const gaps = gapsOf(mesh, (node) => node.recent_losses !== null);
+    write($("totals-note"), `Totals of the running nodes. Rates and latency are of the last ${period}. ${gaps}`);
     drawMap(mesh);
   },
 
@@ -44,6 +50,11 @@ export const overview = {
     fillFunctions($("busiest").querySelector("table"), active.slice(0, MAX_FUNCTIONS), "");
   },
 };
+
+function deadLetters({ dead_letters: count, health }) {
+  const isPartial = health.unchecked.some(({ kind }) => kind === "node_not_checked");
+  return count || !isPartial ? whole.format(count) : "–";
+}
 
 function drawMap(mesh) {
   const ring = $("map").clientWidth >= MIN_RING_WIDTH ? RINGS[mesh.machines.length] : undefined;
@@ -63,12 +74,10 @@ function drawMap(mesh) {
       card.classList.toggle("unhealthy", machine.unhealthy.length > 0);
       write(heading.firstChild, machine.name);
       set(heading, { title: machine.name });
-      write(
-        heading.lastChild,
-        machine.nodes.some((node) => node.rates)
-          ? `${amount(sum(machine.nodes, (node) => node.rates?.handled))}/s`
-          : "",
-      );
+      const rate = (name) => amount(sum(machine.nodes, (node) => node.rates?.[name]));
+      const hasRates = machine.nodes.some((node) => node.rates);
+      write(heading.lastChild, hasRates ? `↑${rate("sent_by_agents")} ↓${rate("handled")}/s` : "");
+      set(heading.lastChild, { title: "Messages sent and received per second" });
       reconcile(nodes, machine.nodes, (node) => node.name, nodeMark, drawNode);
       writeLinks(serves, areNamed ? [] : machine.serves, 3);
     },
@@ -118,7 +127,7 @@ function drawNode(mark, { name, health, serves, rates }) {
   set(mark, {
     "data-state": health,
     "aria-label": summary,
-    title: `${summary}\n${known(rates?.handled)} messages per second`,
+    title: `${summary}\n${known(rates?.sent_by_agents)} sent and ${known(rates?.handled)} received per second`,
   });
   write(sign, SIGNS[health]);
   write(label, name);

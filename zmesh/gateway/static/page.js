@@ -9,8 +9,8 @@ import { functionList, functionPage } from "./functions.js";
 import { abortReads, currentToken, events, isRefusal, setClock, useToken } from "./gateway.js";
 import { JobPage } from "./job.js";
 import { jobList, scheduleList } from "./jobs.js";
-import { concernsOf, meshOf, partitionWarning } from "./mesh.js";
-import { agentList, nodeList, nodePage, rememberRates } from "./nodes.js";
+import { meshOf } from "./mesh.js";
+import { agentList, nodeList, nodePage } from "./nodes.js";
 import { auditLog, incidentList, leaderList, requestForm } from "./operations.js";
 import { overview } from "./overview.js";
 import { currentRoute, href, tokenIn, withFilters } from "./routes.js";
@@ -24,7 +24,7 @@ import {
   takeNotice,
 } from "./session.js";
 import { stateList } from "./state.js";
-import { clock, plural } from "./tables.js";
+import { showStatus } from "./status.js";
 import { TopicPage, topicList } from "./topics.js";
 
 const POLL_MS = 3000;
@@ -32,6 +32,7 @@ const REST_FACTOR = 4; // a view may ask every node of a large mesh, so it then 
 const TYPING_MS = 150; // after a change of a filter, until the view is loaded
 const RETRY_MS = 2000;
 const SILENCE_MS = 6000; // without a snapshot, after which the page warns
+const RECONNECT_MS = 30_000; // a connection to a machine that has lost power never ends by itself
 
 // By the id of its section. A view may have `update(mesh, route)`, which gets each snapshot, `load(route, mesh)`, which
 // is polled, and `reset()`, which is called when the user leaves it.
@@ -62,6 +63,7 @@ const menu = [...$("menu").querySelectorAll("a")];
 
 let route = { parts: ["overview"], filters: {} };
 let mesh = null; // the last snapshot
+let isLost = false; // whether the gateway has failed to send the next one
 
 for (const table of document.querySelectorAll("table[data-columns]"))
   table.append($(table.dataset.columns).content.cloneNode(true));
@@ -120,20 +122,13 @@ function revealMenuEntry() {
   $("menu").scrollLeft = currentMenuEntry().offsetLeft - $("menu").clientWidth / 3;
 }
 
+function updateStatus() {
+  showStatus(mesh, isLost, route.parts.slice(1).join("/") || currentMenuEntry().textContent);
+}
+
 function updateView() {
   if (!mesh) return;
-  const concerns = concernsOf(mesh).join(", ");
-  write($("mesh"), mesh.mesh === "default" ? "zmesh" : `zmesh: ${mesh.mesh}`);
-  // A snapshot of a large mesh lacks some agents, so only their total is known.
-  const builtin = mesh.agents.length < mesh.agent_count ? 0 : mesh.agents.filter((agent) => agent.is_builtin).length;
-  const agents = plural(mesh.agent_count - builtin, "agent") + (builtin ? ` and ${builtin} built-in` : "");
-  write($("summary"), `${plural(mesh.nodes.length, "node")}, ${agents}: ${concerns || "all healthy"}`);
-  const polling = mesh.round_s > 1 ? `, which asks each node every ${mesh.round_s} s` : "";
-  write($("observer"), `As seen by ${mesh.node_id}${polling}`);
-  set($("summary"), { "data-healthy": !concerns });
-  document.title = [route.parts.slice(1).join("/") || currentMenuEntry().textContent, "zmesh", concerns]
-    .filter(Boolean)
-    .join(" · ");
+  updateStatus();
   VIEWS[viewId()].update?.(mesh, route);
 }
 
@@ -156,7 +151,7 @@ async function poll() {
   const isFinal = error && (isRefusal(error) || error.problem?.error === "UnknownJob");
   if (isFinal) for (const part of $(viewId()).querySelectorAll("[data-optional]")) part.hidden = true;
   else pollTimer = setTimeout(poll, Math.max(view.pollMs ?? POLL_MS, restMs));
-  writeOrHide($("view-error"), error?.message);
+  writeOrHide($("view-error"), isLost ? "" : error?.message);
 }
 
 $("main").addEventListener("input", ({ target }) => {
@@ -177,8 +172,11 @@ window.addEventListener("resize", updateView);
 let following = new AbortController();
 let heardAt = 0; // when the last snapshot arrived, by this machine's clock
 
-const alarm = (text) => writeOrHide($("alarm"), text);
-const age = () => (mesh ? ` This page shows the mesh at ${clock(mesh.at_ms)}.` : "");
+function loseGateway() {
+  isLost = true;
+  writeOrHide($("view-error"), "");
+  updateStatus();
+}
 
 /** Start or stop the stream of snapshots. A page that nobody sees requests nothing. */
 async function follow() {
@@ -193,9 +191,9 @@ async function follow() {
         if (name === "error") throw new Error(JSON.parse(data).text);
         if (name === "mesh") receive(parsed(data));
       }
-    } catch (error) {
+    } catch {
       if (signal.aborted) return;
-      alarm(`The node is not responding (${error.message}).${age()} Retrying.`);
+      loseGateway();
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -210,15 +208,16 @@ function receive(snapshot) {
   mesh = meshOf(snapshot);
   heardAt = Date.now();
   setClock(mesh.at_ms);
-  rememberRates(mesh);
-  alarm(partitionWarning(mesh));
+  isLost = false;
   updateView();
 }
 
 document.addEventListener("visibilitychange", follow);
 setInterval(() => {
   const isSilent = currentToken() && !document.hidden && Date.now() - heardAt > SILENCE_MS;
-  if (isSilent && $("alarm").hidden) alarm(`The node has stopped sending data.${age()}`);
+  if (!isSilent) return;
+  loseGateway();
+  if (Date.now() - heardAt > RECONNECT_MS) follow();
 }, RETRY_MS);
 
 // -- signing in -----------------------------------------------------------------------------------------------------

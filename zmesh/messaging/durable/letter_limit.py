@@ -48,6 +48,11 @@ class LetterLimit:
         # Maps each full account to the source of its incident.
         self.full_accounts: dict[int, str] = {}
 
+    @property
+    def count(self) -> int:
+        """The number of dead letters, without the copies from ephemeral machines."""
+        return sum(account.count for account in self._accounts.values())
+
     def add(self, stored: StoredSpan, failure: FailedAttempts, payload_bytes: int, count: int = 1) -> None:
         """Record that ``count`` messages of a span, with ``payload_bytes`` in total, have become dead letters."""
         self._change(stored, failure, count, payload_bytes)

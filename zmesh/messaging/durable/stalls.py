@@ -140,13 +140,29 @@ class AbsentAgentReporter:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
         self._open_sources = list(open_sources)
         for agent, (spans, count) in waiting.items():
-            if self._locator.is_in_maintenance(agent) and agent not in absent_in_inbox:
-                reason = _explain(agent, spans, count, "is in maintenance") + ", or end the maintenance"
-            else:
-                reason = _explain(agent, spans, count, "is not running")
-                reason += self._where_to_start(spans, is_in_inbox=agent in absent_in_inbox)
-                reason += _hint_at_capability(spans[0], self._locator)
+            reason = self._explain(agent, spans, count, is_in_inbox=agent in absent_in_inbox)
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
+
+    def _explain(self, agent: int, spans: list[StoredSpan], count: int, *, is_in_inbox: bool) -> str:
+        """Say what waits, and why. An agent that is only cut off must not be started a second time."""
+        addresses = dict.fromkeys(span.address for span in spans)
+        receivers = " or ".join(_describe_receiver(agent, address) for address in addresses)
+        if not is_in_inbox:
+            if self._locator.is_in_maintenance(agent):
+                waiting = _describe_wait(agent, spans, count, "is in maintenance")
+                return f"{waiting}: start {receivers}, or end the maintenance"
+            homes = self._locator.silent_receivers(spans[0])
+            if homes:
+                waiting = _describe_wait(agent, spans, count, f"is on the unreachable node {_node_list(homes)}")
+                return f"{waiting}: check the power and the network of that machine, and that its program is not hung"
+
+        remedy = f"start {receivers}"
+        remedy += self._where_to_start(spans, is_in_inbox=is_in_inbox) + _hint_at_capability(spans[0], self._locator)
+        silent = self._locator.silent_nodes()
+        if silent and not is_in_inbox:
+            waiting = _describe_wait(agent, spans, count, "is not on any reachable node")
+            return f"{waiting}: if it runs on {_node_list(silent)}, restore the connection; otherwise {remedy}"
+        return f"{_describe_wait(agent, spans, count, 'is not running')}: {remedy}"
 
     def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
         """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
@@ -221,21 +237,21 @@ def _source(agent: int, span: StoredSpan) -> str:
     return str(agent)
 
 
-def _explain(agent: int, spans: list[StoredSpan], count: int, state: str) -> str:
+def _describe_wait(agent: int, spans: list[StoredSpan], count: int, state: str) -> str:
     ids = list(islice((message_id for span in spans for message_id in span.given_ids or span.ids()), MAX_NAMED))
     if count > MAX_NAMED:
         ids.append("...")
-    addresses = dict.fromkeys(span.address for span in spans)
-    remedy = " or ".join(_describe_receiver(agent, address) for address in addresses)
     receiver = f"agent {agent}"
     if agent == waiting_id(spans[0].address):
         receiver = "their queue group" if is_queue(spans[0].target) else "their receiver"
     elif is_queue(spans[0].target):
         receiver = "their subscriber"
-    return (
-        f"durable messages on this node are waiting for {receiver}, which {state} ({count:,}: "
-        f"{', '.join(ids)}): start {remedy}"
-    )
+    return f"durable messages on this node are waiting for {receiver}, which {state} ({count:,}: {', '.join(ids)})"
+
+
+def _node_list(names: list[str]) -> str:
+    listed = " or ".join(names[:MAX_NAMED])
+    return listed if len(names) <= MAX_NAMED else f"{listed} or {len(names) - MAX_NAMED:,} more"
 
 
 def _describe_receiver(agent: int, address: Address) -> str:

@@ -36,6 +36,7 @@ from zmesh.messaging.durable.storage.dead_letters import (
     FailedAttempts,
     LetterHead,
     NewDeadLetter,
+    count_dead_letters,
 )
 from zmesh.messaging.durable.storage.message_table import (
     MAX_ROW,
@@ -446,6 +447,9 @@ class InboxTable(SpanTable):
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._read_dead_letters, done)
+
+    def count_letters(self, done: Done[int]) -> None:
+        self.journal.submit(count_dead_letters, done)
 
     def letter_heads(self, letters: list[int] | None, done: Done[list[LetterHead]]) -> None:
         """Read the span and the failure of these dead letters, or of all for None."""

@@ -35,6 +35,7 @@ from zmesh.messaging.protocol.frames import (
     with_encoding,
 )
 from zmesh.messaging.protocol.session import SendSession
+from zmesh.messaging.send_meter import SendMeter
 from zmesh.messaging.waiters import PriorityLock
 from zmesh.transport.interfaces import Transport
 
@@ -113,12 +114,18 @@ class LargePayloadSender:
     """Decides how each large payload of one link is framed."""
 
     def __init__(
-        self, outbox: FrameOutbox, sending: SendSession, transport: Transport, clock: Callable[[], float]
+        self,
+        outbox: FrameOutbox,
+        sending: SendSession,
+        transport: Transport,
+        clock: Callable[[], float],
+        meter: SendMeter,
     ) -> None:
         self._outbox = outbox
         self._sending = sending
         self._congestion = sending.congestion
         self._clock = clock
+        self._meter = meter
         self.chunk_lock = ChunkLock()
         self.bundler = Bundler(outbox, sending, transport, clock)
 
@@ -282,6 +289,9 @@ class LargePayloadSender:
         record_group = with_encoding(record_group, route.encoding)
         if route.is_job_work:
             record_group = extended(record_group, JobRecordGroup, is_job_work=True)
+
+        if self._meter.is_on and not offset:
+            self._meter.count_records([record_group])
 
         # Send all earlier records first, because frames must leave in the order of their record numbers.
         attachment = view[offset:end]

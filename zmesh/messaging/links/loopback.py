@@ -104,6 +104,8 @@ class LocalOutbox(Outbox):
         """Deliver the pending records to their agents, and recalculate the room for further ones."""
         self._flush_scheduled = False
         record_groups = self.take_record_groups()
+        if self._runtime.send_meter.is_on:
+            self._runtime.send_meter.count_records(record_groups)
         number = self._first_undelivered
         timestamp = self._runtime.wall_ms()
         # Update this before any handler runs. A handler may send further records, which belong to the next delivery.

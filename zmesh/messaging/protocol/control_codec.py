@@ -261,6 +261,9 @@ MAX_REPORTED: Final = 100
 class AskActivity(NodeQuery, frozen=True, tag=11):
     """Asks a node for its statistics and problems."""
 
+    # This also makes the node count what its agents send.
+    wants_sent: bool = False
+
 
 class ActivityReport(QueryReply, frozen=True, tag=12):
     """Answers ``AskActivity``.
@@ -280,6 +283,7 @@ class ActivityReport(QueryReply, frozen=True, tag=12):
     # These have each agent's number of failures, and the latest errors as (agent, time, message).
     failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
     errors: Annotated[list[tuple[WireAgentId, WireTimestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
+    sent: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
 
 
 # One ``MembersReport`` lists at most this many group memberships.

@@ -81,8 +81,11 @@ class MeshActivity:
         plane.dispatcher.register_control(AskActivity, self._handle_request)
         plane.dispatcher.register_control(AskLosses, self._handle_losses_request)
 
-    async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
-        """Return the activity of a node. Raises ``PeerLost`` or ``RequestTimeout``."""
+    async def of(self, node_id: str, timeout_s: float, *, wants_sent: bool = False) -> NodeActivity:
+        """Return the activity of a node. Raises ``PeerLost`` or ``RequestTimeout``.
+
+        ``wants_sent`` makes the node count what its agents send, which slows them down a little.
+        """
         if node_id == self._own:
             return NodeActivity(
                 node_id=node_id,
@@ -92,12 +95,13 @@ class MeshActivity:
                 problems=self._problems(),
                 failures=self._failures(),
                 errors=self._errors(),
+                sent=self._sent_counts() if wants_sent else {},
             )
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._rpc.call(node_id, AskActivity, ActivityReport)
+                report = await self._rpc.call(node_id, partial(AskActivity, wants_sent=wants_sent), ActivityReport)
         except TimeoutError:
             raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
         return NodeActivity(
@@ -108,6 +112,7 @@ class MeshActivity:
             problems=[_read_problem(*fields) for fields in report.problems],
             failures=report.failures,
             errors=report.errors,
+            sent=report.sent,
         )
 
     def _handle_request(self, reply_to: Outbox, request: AskActivity) -> None:
@@ -125,6 +130,7 @@ class MeshActivity:
             self._sent_to(),
             self._message_counts(),
             failures=self._failures(),
+            sent=self._sent_counts() if request.wants_sent else {},
         )
         if reply_to.closed is None:
             reply_to.append_control(self._with_problems(report, reply_to.origin.node_id))
@@ -206,6 +212,9 @@ class MeshActivity:
         """Return the numbers of delivered and of unfinished messages for each of the busiest agents."""
         busiest = nlargest(MAX_REPORTED, self._mailboxes.values(), key=lambda mailbox: mailbox.delivered)
         return {mailbox.agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for mailbox in busiest}
+
+    def _sent_counts(self) -> dict[int, int]:
+        return dict(self._runtime.send_meter.read(self._mailboxes).most_common(MAX_REPORTED))
 
     def _failures(self) -> dict[int, int]:
         """The number of failures of each of the agents that have failed most recently."""

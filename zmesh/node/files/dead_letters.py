@@ -32,6 +32,7 @@ from zmesh.messaging.validation import checked_letters
 from zmesh.node.admin.auditor import Auditor
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.node.environment import NodeHome
+from zmesh.node.files.letter_counts import StoppedLetterCounts
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent
 from zmesh.security.policy.enforcer import explain_refusal
@@ -99,6 +100,7 @@ class MeshDeadLetters:
         self._auditor = auditor
         self._propagation = propagation
         self._acting = asyncio.Lock()  # The journal of a stopped node can be opened only once at a time.
+        self._stopped_counts = StoppedLetterCounts(plane.runtime.clock)
         plane.dispatcher.register_control(AskDeadLetters, self._handle_request)
 
     # -- the asking node -----------------------------------------------------------------------------------------------
@@ -118,9 +120,9 @@ class MeshDeadLetters:
 
         answers = await query_each(
             partial(self._ask_node, request, timeout_s),
-            sorted(records, key=lambda record: (record.node_id != own, record.node_id)),
+            sorted((record.node_id for record in records), key=lambda name: (name != own, name)),
             timeout_s,
-            lambda record: [JournalResult(record.node_id, cause="not_asked", detail=NOT_ASKED)],
+            lambda name: [JournalResult(name, cause="not_asked", detail=NOT_ASKED)],
         )
         results = [result for answer in answers for result in answer]
 
@@ -130,6 +132,10 @@ class MeshDeadLetters:
             return results, _failures_among(of_requested_node)
         asked = [record.node_id for record in records] + [result.node_id for result in results]
         return results, await self._propagation.unreached(asked, _failures_among(results))
+
+    async def count_on(self, node_id: str, timeout_s: float) -> list[JournalResult]:
+        """Ask one node to count the dead letters of the journals that it handles, including those of stopped nodes."""
+        return await self._ask_node(_checked_request("count", "", []), timeout_s, node_id)
 
     async def read(self, node_id: str, letter: int, timeout_s: float) -> tuple[DeadLetter, bytes]:
         """Return a dead letter of a node, and its payload. Raises ``Refused``, ``UsageError``, ``NetworkError``."""
@@ -156,8 +162,7 @@ class MeshDeadLetters:
         named = [record for record in records if record.node_id == node_id]
         return named or records
 
-    async def _ask_node(self, request: AskDeadLetters, timeout_s: float, record: NodeRecord) -> list[JournalResult]:
-        name = record.node_id
+    async def _ask_node(self, request: AskDeadLetters, timeout_s: float, name: str) -> list[JournalResult]:
         if name == self._runtime.node_id:
             return await self._act_on_journals(name, request)
         parts: list[bytes] = []
@@ -225,11 +230,17 @@ class MeshDeadLetters:
         return results
 
     def _act_without_revival(self, name: str, path: Path, request: AskDeadLetters) -> JournalResult:
-        if request.action == "count" and not may_have_rows(path, "dead_letters"):
-            return JournalResult(name)  # The doctor does not interrupt a revival for nothing.
+        if request.action == "count":
+            count = self._stopped_counts.get(name, path)
+            if count is not None:
+                return JournalResult(name, count)
         machine = self._home.machine
         with nullcontext() if machine is None else machine.without_revival(name):
-            return _act_on_stopped_journal(name, path, request)
+            result = _act_on_stopped_journal(name, path, request)
+            self._stopped_counts.forget(name)
+            if request.action == "count":
+                self._stopped_counts.put(name, path, result.count)
+            return result
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
         """Return the journals that this node handles, by node name, limited to ``wanted`` unless that is "". Blocks.
@@ -249,8 +260,10 @@ class MeshDeadLetters:
             return _result_without_letters(own, request)
         if request.action == "show":
             return _payload_result(own, await self._durable.read_dead_letter(request.letters[0]))
+        if request.action == "count":
+            return JournalResult(own, await self._durable.count_dead_letters())
         letters = await self._durable.dead_letters()
-        if request.action in ("count", "list"):
+        if request.action == "list":
             return _listing_result(own, letters, request)
         numbers = _selected_numbers(letters, request)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)

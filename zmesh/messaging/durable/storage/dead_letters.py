@@ -60,6 +60,11 @@ class LetterHead(NamedTuple):
     failure: FailedAttempts
 
 
+def count_dead_letters(connection: sqlite3.Connection) -> int:
+    (count,) = connection.execute("SELECT count(*) FROM dead_letters").fetchone()
+    return int(count)
+
+
 class DeadLetterTable:
     """The table of dead letters. Its methods are called in tasks of the journal's thread."""
 
