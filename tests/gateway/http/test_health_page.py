@@ -67,7 +67,8 @@ def test_dead_letters_are_unhealthy_while_their_node_is_stopped_and_after_its_re
         with start_node(tmp_path, "--name", "desk/billing", *BILLING):
             expect(page.locator("#summary")).to_contain_text(re.compile(r"^2 nodes, .*: 3 dead letters$"))
             expect(total(page, "Dead letters")).to_have_text("3")
-            expect(page.locator("#problems")).to_contain_text("desk/billing has 3 dead letters")
+            page.get_by_role("link", name="desk/billing has 3 dead letters").click()
+            expect(page.get_by_role("heading", level=1)).to_have_text("Dead letters")
             open_view(page, "Incidents")
             expect(page.locator("#losses")).to_contain_text("From earlier, there are dead letters: 3.")
 
@@ -88,7 +89,7 @@ def test_figures_survive_a_reload_and_a_sender_has_its_rate(browser, tmp_path) -
 
         desk.type("send 30 13")
         about_ten = re.compile(r"^(9(\.\d)?|10|11)$")
-        expect(total(page, "Messages sent per second")).to_have_text(about_ten)
+        expect(total(page, "Sent per second")).to_have_text(about_ten)
         open_view(page, "Agents")
         sent = page.locator("#agent-list tr", has_text="clock").locator("[data-label='Sent/s']")
         expect(sent).to_have_text(about_ten)

@@ -254,7 +254,9 @@ def snapshot_of_200_nodes() -> LiveMesh:
 
     def node(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) -> LiveNode:
         info = NodeInfo(node_id=name, status=status, address="", port=0, incarnation=now, last_heartbeat=now)
-        return LiveNode(replace(info, **fields), rates if status is NodeStatus.ACTIVE else None, [])
+        if status is not NodeStatus.ACTIVE:
+            return LiveNode(replace(info, **fields), None)
+        return LiveNode(replace(info, **fields), rates, [], recent_losses=0)
 
     names = [f"host-{machine}/{worker}" for machine in range(1, 26) for worker in range(1, 9)]
     ended = [

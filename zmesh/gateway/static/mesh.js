@@ -105,7 +105,8 @@ function problemsOf({ health, agents }) {
     const agent = plainAgents.get(source);
     const mention = agent?.capabilities.length && new RegExp(`${source}( \\(.*?\\)(?= ))?`);
     const named = mention ? reported.replace(mention, () => agentName(agent)) : reported;
-    const text = advice ? `${named}\n${oneLine(advice)}` : named;
+    // The page has a view of dead letters, so it does not repeat the advice to run a command.
+    const text = advice && kind !== "dead_letters" ? `${named}\n${oneLine(advice)}` : named;
     const key = `${kind} ${text}`;
     if (!found.has(key)) found.set(key, { kind, nodes: new Set(), since: since || null, text });
     if (node) found.get(key).nodes.add(node);

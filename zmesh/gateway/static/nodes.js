@@ -41,7 +41,7 @@ export function fillProblems(card, problems) {
   const columns = [
     links((each) => [...each.nodes].map(nodeLink)),
     text((each) => known(each.since, moment)),
-    text((each) => each.text),
+    links((each) => [[each.text, each.kind === "dead_letters" && href(["dead-letters"])]]),
   ];
   card.hidden = !problems.length;
   fill(card.querySelector("table"), problems.slice(0, MAX_ROWS), byIndex, columns, "");

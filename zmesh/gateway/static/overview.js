@@ -30,12 +30,12 @@ export const overview = {
     const losses = mesh.nodes.map((node) => node.recent_losses).filter((count) => count !== null);
     fillProblems($("problems"), mesh.problems);
     writeFacts($("totals"), {
-      "Messages sent per second": total("sent_by_agents"),
-      "Messages received per second": total("handled"),
+      "Sent per second": total("sent_by_agents"),
+      "Received per second": total("handled"),
       "Messages in progress": total("waiting"),
-      "Latency (p50, slowest node)": milliseconds(Math.max(0, ...rates.map((each) => each.request_ms))),
+      "Slowest node's p50": milliseconds(Math.max(0, ...rates.map((each) => each.request_ms))),
       "Lost in the last minute": losses.length ? whole.format(sum(losses)) : "–",
-      "Dead letters": deadLetters(mesh),
+      "Dead letters": [[deadLetters(mesh), href(["dead-letters"])]],
     });
     const period = mesh.round_s > 1 ? `${mesh.round_s} seconds` : "second";
     const gaps = gapsOf(mesh, (node) => node.recent_losses !== null);
