@@ -37,6 +37,7 @@ from tests.tools.programs import (
     statuses,
 )
 from zmesh.base.model import now_ms
+from zmesh.base.process.program import program_name
 from zmesh.registry.member_table import MeshMemberTable
 from zmesh.security.keystore import Keystore
 
@@ -189,7 +190,7 @@ def test_members_and_agents_are_listed(node: NodeHere, tmp_path: Path) -> None:
         assert {agent["node_id"] for agent in agents} == {"desk", "second"}
         text = run_here("zmesh", "members", home=tmp_path).stdout.decode()
         assert [line.split()[0] for line in text.splitlines()] == ["desk", "second"]
-        assert [line.split()[-2] for line in text.splitlines()] == ["zmesh-node", "zmesh-node"]
+        assert [line.split()[-2] for line in text.splitlines()] == [program_name()] * 2
 
 
 @pytest.mark.slow
