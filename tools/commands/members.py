@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, clean, is_builtin, now_ms
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, caller_ids, clean, is_builtin, now_ms
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import LIVE_STATUSES, CommandContext, is_unheard, table_reports
@@ -146,7 +146,9 @@ CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by ZeroM
 
 def node_row(node: NodeInfo, names: AgentNames, *, is_cut_off: bool = False) -> list[str]:
     """The columns of ``members``."""
-    agents = ", ".join(names.of(each) if names.is_named(each) else str(each) for each in node.agents)
+    # The agent that only sends the program's calls is left out.
+    listed = [each for each in node.agents if each not in caller_ids(node.node_id)]
+    agents = ", ".join(names.of(each) if names.is_named(each) else str(each) for each in listed)
     status = _node_status(node, is_cut_off=is_cut_off)
     return [node.node_id, status, _route(node), clean(node.program) or "-", agents or "no agents"]
 
