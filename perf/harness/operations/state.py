@@ -232,8 +232,7 @@ def _listings(prefix: str, size: int, count: int) -> Iterator[Case]:
 
 
 async def _read_all(state: Any) -> None:
-    for key in await result(state.keys("all/")):
-        await result(state.get(key))
+    await result(state.items("all/"))
 
 
 async def _redis_read_all(client: Any) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, Protocol, TypeGuard
+from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -186,7 +186,7 @@ class IncompleteShards:
     def add(self, shards: Iterable[int]) -> None:
         self._shards |= dict.fromkeys(shards)
 
-    def is_accessed_by(self, message: Message) -> TypeGuard[ReadRequest | Push]:
+    def is_accessed_by(self, message: Message) -> bool:
         """Whether a message is a read or a write for an incomplete shard, whose copy must not count for a quorum."""
         return isinstance(message, ReadRequest | Push) and message.shard in self
 
