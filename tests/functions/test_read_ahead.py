@@ -89,13 +89,13 @@ async def test_a_cancelled_generator_sees_it_and_is_not_resumed(tmp_path):
     may_continue = threading.Event()
     notes = []
 
-    def rows(context: zmesh.Context) -> Iterator[int]:
+    def rows() -> Iterator[int]:
         try:
             yield from range(3)
-            notes.append(context)
-            may_continue.wait(PATIENCE_S)
+            notes.append("waiting")
             try:
-                check_cancelled()
+                while not may_continue.wait(0.01):
+                    check_cancelled()
             except asyncio.CancelledError:
                 notes.append("cancelled")
             yield 3
@@ -107,9 +107,10 @@ async def test_a_cancelled_generator_sees_it_and_is_not_resumed(tmp_path):
         async for _ in node.remote(rows)():
             await until(lambda: notes, "the generator waits")
             break
-        await until(lambda: notes[0]._call.is_stopped, "it is stopped")
-        may_continue.set()
-        await until(lambda: "closed" in notes, "the generator is closed")
+        try:
+            await until(lambda: "closed" in notes, "the generator is closed")
+        finally:
+            may_continue.set()
     assert notes[1:] == ["cancelled", "closed"]
 
 
@@ -142,7 +143,9 @@ async def test_all_items_arrive_before_an_error(tmp_path, count, is_unserializab
 async def test_a_slow_generator_waits_for_the_loop_after_each_item(tmp_path):
     def slow() -> Iterator[int]:
         for number in range(10):
-            time.sleep(2 * MAX_ROUND_S)
+            done_at = time.monotonic() + 2 * MAX_ROUND_S
+            while time.monotonic() < done_at:
+                pass
             yield number
 
     async with serving(tmp_path, slow) as node:

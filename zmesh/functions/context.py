@@ -16,7 +16,7 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
-from zmesh.functions.read_ahead import ReadAhead
+from zmesh.functions.read_ahead import GeneratorBuffer
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
@@ -71,7 +71,7 @@ class Invocation:
     actor: ActorCall | None = None
     attempt_number = 1
     # While a sync generator runs ahead of its caller, progress reports must queue behind its items.
-    read_ahead: ReadAhead | None = None
+    read_ahead: GeneratorBuffer | None = None
     _middleware: MiddlewareChain | None = None
     _function_name = ""
 

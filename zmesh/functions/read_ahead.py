@@ -1,4 +1,4 @@
-"""``ReadAhead`` passes the items of a sync generator from its thread to the event loop, several at a time."""
+"""``GeneratorBuffer`` passes the items of a sync generator from its thread to the event loop, several at a time."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ MAX_REPORTS_PER_ITEM: Final = 64
 _END: Final = object()
 
 
-class Report(NamedTuple):
+class _ProgressReport(NamedTuple):
     """The arguments of ``Context.progress``."""
 
     fraction: float | None
     text: str
 
 
-class ReadAhead:
+class GeneratorBuffer:
     """Runs a sync iterator in its thread, in rounds of as many items as the caller has credit for.
 
     Switching threads costs far more than a small item does. So the thread does not wait for the loop after each item,
@@ -57,9 +57,9 @@ class ReadAhead:
         self._is_stopped = False
         # The lock guards the remaining fields.
         self._lock = threading.Lock()
-        self._buffer: list[bytes | Report] = []
+        self._buffer: list[bytes | _ProgressReport] = []
         # These reports were made after the last item.
-        self._latest_reports: deque[Report] = deque(maxlen=MAX_REPORTS_PER_ITEM)
+        self._latest_reports: deque[_ProgressReport] = deque(maxlen=MAX_REPORTS_PER_ITEM)
         self._is_loop_waiting = False
 
     async def items(self, thread: PinnedThread, iterator: Iterator[Any]) -> AsyncGenerator[bytes]:
@@ -73,7 +73,7 @@ class ReadAhead:
             try:
                 while (entries := await self._take(running)) is not None:
                     for entry in entries:
-                        if not isinstance(entry, Report):
+                        if not isinstance(entry, _ProgressReport):
                             yield entry
                         elif self._send_report is not None:
                             self._send_report(entry.fraction, entry.text)
@@ -91,7 +91,7 @@ class ReadAhead:
         left = self._credit.left
         return StreamCredit(min(left.items, MAX_ROUND.items), min(left.size, MAX_ROUND.size))
 
-    async def _take(self, running: asyncio.Future[Any]) -> list[bytes | Report] | None:
+    async def _take(self, running: asyncio.Future[Any]) -> list[bytes | _ProgressReport] | None:
         """Wait for items or reports. Returns None once the round has ended, and all of them are taken."""
         while True:
             with self._lock:
@@ -132,7 +132,7 @@ class ReadAhead:
     def add_report(self, fraction: float | None, text: str) -> None:
         """Queue a progress report behind the items so far. Any thread may call this."""
         with self._lock:
-            self._latest_reports.append(Report(fraction, text))
+            self._latest_reports.append(_ProgressReport(fraction, text))
             if self._is_loop_waiting:
                 self._wake_loop()
 

@@ -29,7 +29,7 @@ from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durabl
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
-from zmesh.functions.read_ahead import ReadAhead
+from zmesh.functions.read_ahead import GeneratorBuffer
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.mailboxes.handlers import (
@@ -364,7 +364,7 @@ class FunctionServer:
             items = outcome_of(*await thread.run(partial(iter, items)))
             credit = message.open_stream_state().source if message._is_stream else None
             send_report = None if invocation is None else invocation.report
-            read_ahead = ReadAhead(self.threads, self._clock, encode, credit, send_report)
+            read_ahead = GeneratorBuffer(self.threads, self._clock, encode, credit, send_report)
             if invocation is not None:
                 invocation.read_ahead = read_ahead
             async with aclosing(read_ahead.items(thread, items)) as encoded:

@@ -63,6 +63,15 @@ def lineage(cls: Any) -> tuple[str, ...]:
     return unique_names[:MAX_CLASS_NAMES]
 
 
+def subclass_names(declared: Record, cls: Any, keys: Iterable[Any]) -> list[str]:
+    """Return the value of ``CLASS_KEY`` for an instance of the subclass ``cls``, whose map has ``keys``."""
+    return [declared.cls.__name__, *lineage(cls), *undeclared_marks(declared, keys)]
+
+
+def undeclared_marks(declared: Any, keys: Iterable[Any]) -> list[str]:
+    return [f"{UNDECLARED}{key}" for key in keys if key not in declared.keys and key != CLASS_KEY]
+
+
 def names_in(data: dict[Any, Any]) -> list[str]:
     """Return the class names in an encoded instance, the most specific first.
 

@@ -42,11 +42,11 @@ from zmesh.serialization.declared import reduce_to_declared
 from zmesh.serialization.graph import ARGUMENTS_MODULE, Flavor, Record, Type
 from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
-from zmesh.serialization.named_maps import NamedMaps
 from zmesh.serialization.resolver import CACHED_TYPES, resolve
 from zmesh.serialization.wire import UNWRITABLE, Payload, is_json, write
 
 if TYPE_CHECKING:
+    from zmesh.serialization.named_maps import NamedMaps
     from zmesh.serialization.recording.snapshots import Snapshots
 
 __all__ = [
@@ -84,6 +84,8 @@ UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, 
 # the valid map ``{CLASS_KEY: [], VALUE_KEY: 5}``, which ``unpack`` reads as 5. The slice removes the placeholder None.
 PACKED_MARK: Final = wire.write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
+# A program whose classes need no names never loads this module.
+_NAMED_MAPS: Final = "zmesh.serialization.named_maps"
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
 # These patterns parse msgspec's errors, which end with the path of the wrong value.
 _ERROR_WITH_PATH: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)
@@ -280,16 +282,16 @@ class Writer:
 
     def _write_with_class_names(self, value: object) -> bytes:
         """Encode a value as MessagePack, with class names only where the receiver needs them."""
-        cls: Any = type(value)
         if not (self._has_ambiguous_union or self._has_subclasses()):
             data = self._write_without_names(value)
             # No class needs a name. But the extra keys of a ``TypedDict`` arrive only if the payload lists them.
             if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
                 return data
-        elif entry := sending.subclass_entry(self._type, cls):
+        elif entry := load_cached(_NAMED_MAPS).subclass_entry(self._type, type(value)):
             # The general path below drops an undeclared field that cannot be serialized.
             with suppress(Mismatch, *UNWRITABLE):
-                if named_map := entry.appended_to(wire.write_msgpack(value)):
+                named_map: bytes | None = entry.appended_to(wire.write_msgpack(value))
+                if named_map is not None:
                     return named_map
         named = sending.with_class_names(self._type, value)
         has_added_names = named is not value
@@ -599,7 +601,8 @@ class Reader:
 
     @cached_property
     def _named_maps(self) -> NamedMaps:
-        return NamedMaps(self.type, lambda kind: Reader(kind).quickly)
+        named_maps: NamedMaps = load_cached(_NAMED_MAPS).NamedMaps(self.type, lambda kind: Reader(kind).quickly)
+        return named_maps
 
     @cached_property
     def _snapshots(self) -> Snapshots:

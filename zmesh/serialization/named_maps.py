@@ -9,6 +9,7 @@ ten times as long.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +17,7 @@ import msgspec
 from zmesh.base.bounded import BoundedCache
 from zmesh.serialization import classes, graph
 from zmesh.serialization.graph import Alternatives, Flavor, Named, Record, Type
+from zmesh.serialization.resolver import CACHED_TYPES
 from zmesh.serialization.wire import CLASS_KEY
 
 Decode = Callable[[bytes], Any]
@@ -25,6 +27,8 @@ MAX_CHOICES: Final = 64
 MAX_NAMES_BYTES: Final = 1024
 MAX_ENTRIES: Final = 255
 
+# msgspec encodes the instances of these classes itself, with one key for each field.
+_MAP_FLAVORS: Final = (Flavor.DATACLASS, Flavor.ATTRS, Flavor.STRUCT)
 _ENCODED_KEY: Final = msgspec.msgpack.encode(CLASS_KEY)
 # MessagePack's header of a map, by the number of its entries.
 _HEADERS: Final = [bytes([0x80 + size] if size < 16 else [0xDE, 0, size]) for size in range(MAX_ENTRIES + 1)]
@@ -52,6 +56,24 @@ class NameEntry(msgspec.Struct, frozen=True):
         if not data.startswith(self.header):
             return None
         return self.longer_header + data[len(self.header) :] + self.encoded
+
+
+@lru_cache(CACHED_TYPES)
+def subclass_entry(declared: Type, cls: Any) -> NameEntry | None:
+    """Return the names for any instance of ``cls``, if it is a subclass in which nothing else can need a name."""
+    if not isinstance(declared, Record) or declared.flavor not in _MAP_FLAVORS or declared.is_array:
+        return None
+    if cls is declared.cls or not issubclass(cls, declared.cls) or classes.may_have_undeclared_attributes(cls):
+        return None
+    own = classes.record_of(cls, declared)
+    if own is None or own.flavor not in _MAP_FLAVORS or own.is_array:
+        return None
+    if any(field.type.traits & {graph.RECORDS, graph.OVERLAPS} for field in own.fields):
+        return None
+    keys = [field.key for field in own.fields]
+    if own.tag_field:
+        keys.insert(0, own.tag_field)
+    return NameEntry.of(own, classes.subclass_names(declared, cls, keys))
 
 
 class _Choice(msgspec.Struct, frozen=True):

@@ -36,24 +36,25 @@ from collections.abc import Callable, ItemsView, Iterable, KeysView, Mapping, Va
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from zmesh.base.lazy import load_cached
 from zmesh.serialization import classes, graph, wire
 from zmesh.serialization.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
 from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import Mismatch, name_of, warn_once
-from zmesh.serialization.named_maps import NameEntry
 from zmesh.serialization.references import Schema, subschemas
 from zmesh.serialization.resolver import CACHED_TYPES
 from zmesh.serialization.unions import member_name, member_to_encode
-from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
+from zmesh.serialization.wire import CLASS_KEY, VALUE_KEY, fields_of
+
+if TYPE_CHECKING:
+    from zmesh.serialization.named_maps import NameEntry
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
-# msgspec encodes the instances of these classes itself, with one key for each field.
-_MAP_FLAVORS: Final = (Flavor.DATACLASS, Flavor.ATTRS, Flavor.STRUCT)
 # A search looks for cycles only below this depth, which most values never reach.
 _LEVELS_WITHOUT_CYCLE_CHECK: Final = 3
 
@@ -78,7 +79,7 @@ def with_class_names(kind: Type, value: Any) -> Any:
     # ``TypedDict`` too, with the class ``dict``, but get no such list.
     is_typed_dict = isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT and core.cls is not dict
     if is_typed_dict:
-        undeclared = _undeclared_marks(core, value)
+        undeclared = classes.undeclared_marks(core, value)
         if undeclared:
             return converted | {CLASS_KEY: undeclared}
     return converted
@@ -114,33 +115,7 @@ def _prepare_subclass_instance(declared: Record, value: Any) -> Any:
         except wire.UNWRITABLE as error:
             warn_once(f"an instance of {classes.full_name(cls)!r} is sent without its field {key!r}: {error}")
             del data[key]
-    return data | {CLASS_KEY: _subclass_names(declared, cls, data)}
-
-
-@lru_cache(CACHED_TYPES)
-def subclass_entry(declared: Type, cls: Any) -> NameEntry | None:
-    """Return the names for any instance of ``cls``, if it is a subclass in which nothing else can need a name."""
-    if not isinstance(declared, Record) or declared.flavor not in _MAP_FLAVORS or declared.is_array:
-        return None
-    if cls is declared.cls or not issubclass(cls, declared.cls) or classes.may_have_undeclared_attributes(cls):
-        return None
-    own = classes.record_of(cls, declared)
-    if own is None or own.flavor not in _MAP_FLAVORS or own.is_array:
-        return None
-    if any(field.type.traits & {graph.RECORDS, graph.OVERLAPS} for field in own.fields):
-        return None
-    keys = [field.key for field in own.fields]
-    if own.tag_field:
-        keys.insert(0, own.tag_field)
-    return NameEntry.of(own, _subclass_names(declared, cls, keys))
-
-
-def _subclass_names(declared: Record, cls: Any, keys: Iterable[Any]) -> list[str]:
-    return [declared.cls.__name__, *classes.lineage(cls), *_undeclared_marks(declared, keys)]
-
-
-def _undeclared_marks(declared: Any, keys: Iterable[Any]) -> list[str]:
-    return [f"{UNDECLARED}{key}" for key in keys if key not in declared.keys and key != CLASS_KEY]
+    return data | {CLASS_KEY: classes.subclass_names(declared, cls, data)}
 
 
 # -- members of unions -------------------------------------------------------------------------------------------------
@@ -379,7 +354,8 @@ def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | N
     custom = custom_fields(cls) if wire.is_model(cls) else ()
     entry = None
     if is_named and record is not None and not classes.may_have_undeclared_attributes(cls):
-        entry = NameEntry.of(record, _names_of(cls))
+        # Only programs that name classes need this module.
+        entry = load_cached("zmesh.serialization.named_maps").NameEntry.of(record, _names_of(cls))
     return _Naming(is_named, tuple(name for name in field_names if name not in custom), entry)
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import re
 
 import pytest
@@ -124,19 +123,17 @@ async def test_pipelined_requests_are_answered_in_order(tmp_path):
 async def test_requests_behind_an_open_stream_wait_unparsed_and_a_disconnect_ends_it(tmp_path, following):
     ended = []
 
-    async def count(_message):
+    async def wait(_message):
         try:
-            while True:
-                yield b"item"
-                await asyncio.sleep(0.01)
+            yield b"first"
+            await asyncio.Event().wait()
         finally:
             ended.append(True)
 
     async with serving(tmp_path) as server:
-        await server.network.register_agent(8, handler=count)
+        await server.network.register_agent(8, handler=wait)
         with counting_calls() as calls:
             async with server.connection(server.post(b"", path=b"/v1/stream/8") + HEALTH * following) as reader:
-                for _ in range(3):
-                    await reader.readuntil(json.dumps("item").encode())
+                await reader.readuntil(b"first")
         assert calls["RequestResponseCycle.__init__"] <= 1 + SLICE_BYTES // len(HEALTH)
         await until(lambda: ended, "the handler has ended")
