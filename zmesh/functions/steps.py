@@ -36,9 +36,10 @@ from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, stable_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
-from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
+from zmesh.serialization.encoding import Mismatch, Reader, reader_of
 from zmesh.serialization.recording.canonical import canonical, qualified_name
 from zmesh.serialization.recording.contents import SCALARS, ArgumentCopies, ContentsCheckpoint
+from zmesh.serialization.recording.ordered import write_in_order
 from zmesh.serialization.wire import write_in_utc
 
 RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"

@@ -19,11 +19,9 @@ the resolved annotation (``graph.py``).
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import re
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import combinations
@@ -73,7 +71,6 @@ __all__ = [
     "unpack",
     "warn_of_guesses",
     "write",
-    "write_in_order",
 ]
 
 
@@ -440,18 +437,8 @@ class Reader:
 
     def _read_without_msgspec(self, payload: Payload) -> Any:
         """Read a type that msgspec cannot decode as a whole, such as a union of dataclasses."""
-        instance = self._read_named_map(payload)
+        instance = self._named_maps.read(payload)
         return self._read_with_loader(payload) if instance is None else instance
-
-    def _read_named_map(self, payload: Payload) -> Any:
-        """Return the instance if a small payload is one map with the name of a loaded class, and otherwise None."""
-        if type(payload) is not bytes or len(payload) >= wire.SMALL_BYTES:
-            return None
-        try:
-            return self._named_maps.read(payload)
-        except UNREADABLE:
-            # The loader either builds a base class instead, or explains the error.
-            return None
 
     def _read_msgpack_checked(self, payload: Payload) -> Any:
         """Decode with msgspec, but switch to the loader wherever msgspec's result may be inexact."""
@@ -479,7 +466,7 @@ class Reader:
         The loader cannot read a map as the key of a dict, nor several hundred levels. msgspec is the fallback for
         those.
         """
-        instance = self._read_named_map(payload)
+        instance = self._named_maps.read(payload)
         if instance is not None:
             return instance
         with suppress(TypeError, msgspec.DecodeError, RecursionError):
@@ -711,43 +698,3 @@ def as_json(payload: bytes, *, is_json: bool) -> bytes:
 
 
 _encode_json_with_all_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
-
-
-# -- the identity of steps and spawned jobs ----------------------------------------------------------------------------
-
-
-def write_in_order(value: object) -> bytes:
-    """Encode a value with its keys and set members sorted. Raises ``Mismatch``.
-
-    These bytes identify a job's step in the storage formats 3 and 4, so they must never change.
-    """
-    try:
-        return _encode_sorted(value)
-    except UNWRITABLE:
-        # msgspec sorts only keys that are strings, and members that can be compared. The rest is sorted below.
-        # Writing the whole value first raises ``Mismatch`` if the cause is instead that it cannot be serialized.
-        unsorted = _write_unsorted(value)
-    if isinstance(value, Mapping):
-        return wire.write(sorted(map(write_in_order, value.items())))
-    if isinstance(value, set | frozenset):
-        return wire.write(sorted(map(write_in_order, value)))
-    if isinstance(value, list | tuple | deque):
-        return wire.write(list(map(write_in_order, value)))
-    if isinstance(value, msgspec.Struct):
-        return write_in_order(msgspec.structs.asdict(value))
-    if dataclasses.is_dataclass(value):
-        return write_in_order({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
-    if wire.is_model(type(value)):
-        return write_in_order(wire.dump_model(value))
-    return unsorted
-
-
-def _write_unsorted(value: object) -> bytes:
-    try:
-        return wire.write_in_utc(value)
-    except UNWRITABLE:
-        # This call raises a ``Mismatch`` that says what is wrong.
-        return wire.write(value)
-
-
-_encode_sorted: Final = msgspec.msgpack.Encoder(enc_hook=wire.plain, order="deterministic").encode

@@ -17,8 +17,9 @@ import msgspec
 from zmesh.base.bounded import BoundedCache
 from zmesh.serialization import classes, graph
 from zmesh.serialization.graph import Alternatives, Flavor, Named, Record, Type
+from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.resolver import CACHED_TYPES
-from zmesh.serialization.wire import CLASS_KEY
+from zmesh.serialization.wire import CLASS_KEY, SMALL_BYTES, Payload
 
 Decode = Callable[[bytes], Any]
 
@@ -97,12 +98,12 @@ class NamedMaps:
         self._decoder_of = decoder_of
         self._choices: BoundedCache[bytes, _Choice] = BoundedCache(MAX_CHOICES)
 
-    def read(self, payload: bytes) -> Any:
-        """Return the instance, or None if the payload needs the loader. Raises what the class's decoder raises.
+    def read(self, payload: Payload) -> Any:
+        """Return the instance, or None if the payload needs the loader.
 
         If the names belong to a nested value instead, the shortened map has a surplus entry, which the decoder refuses.
         """
-        if not self._members:
+        if not self._members or type(payload) is not bytes or len(payload) >= SMALL_BYTES:
             return None
         fields, _, names = payload.partition(_ENCODED_KEY)
         if not 0 < len(names) <= MAX_NAMES_BYTES:
@@ -110,13 +111,17 @@ class NamedMaps:
         header = payload[:3] if payload[0] == 0xDE else payload[:1]
         if header not in _SHORTER_HEADERS:
             return None
-        choice = self._choices.get(names)
-        if choice is None or (choice.family and choice.subclasses != _subclasses_of(choice.family)):
-            choice = self._choose(_decode_names(names))
-            self._choices.put(names, choice)
-        if choice.decode is None:
+        try:
+            choice = self._choices.get(names)
+            if choice is None or (choice.family and choice.subclasses != _subclasses_of(choice.family)):
+                choice = self._choose(_decode_names(names))
+                self._choices.put(names, choice)
+            if choice.decode is None:
+                return None
+            return choice.decode(_SHORTER_HEADERS[header] + fields[len(header) :])
+        except Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError:
+            # The loader either builds a base class instead, or explains the error.
             return None
-        return choice.decode(_SHORTER_HEADERS[header] + fields[len(header) :])
 
     def _choose(self, entries: list[str]) -> _Choice:
         names = classes.names_in({CLASS_KEY: entries})

@@ -10,7 +10,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.serialization.encoding import is_json, read_untyped, write_in_order
+from zmesh.serialization.encoding import is_json, read_untyped
+from zmesh.serialization.recording.ordered import write_in_order
 
 # Each asyncio task of a job has an id (``ScopeTask.path``). The id ends with a suffix of this length, which depends
 # only on the task's position in the task tree. Renaming a coroutine does not change the suffix.
