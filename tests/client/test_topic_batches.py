@@ -217,6 +217,17 @@ def test_events_that_wait_at_a_node_that_is_lost_go_to_the_next(api, node, gate,
 
 
 @attached
+def test_subscription_does_not_overtake_the_retained_values_of_a_burst(api, gate):
+    with gate.one_batch(api.topic("level", int)):
+        api.topic("level", int).publish(1, retain=True)
+        for number in range(2):
+            api.topic(f"meters.{number}", int).publish(0)
+    api.topic("level", int).publish(2, retain=True)
+    with api.topic("level", int).subscribe(last_values=True) as events:
+        assert values(events, 1) == [2]
+
+
+@attached
 def test_first_event_of_a_forbidden_topic_is_refused_at_once_during_a_burst(api, node, gate):
     node.do(node.network.apply_policy(POLICY))
     allowed = api.topic("open", int)
@@ -288,7 +299,7 @@ def test_durable_event_is_never_left_to_a_burst(api):
 @pytest.mark.parametrize("ending", ["flush", "size", "receive"])
 def test_dense_stream_lingers_until_its_batch_is_needed(api, gate, reader, ending):
     topic = api.topic("level")
-    with reader.topic("level").subscribe() as events:
+    with reader.topic("level").subscribe() as events, api.topic("answers").subscribe() as answers:
         with gate.one_batch(topic):
             topic.publish(1)
             topic.publish(2)
@@ -301,7 +312,8 @@ def test_dense_stream_lingers_until_its_batch_is_needed(api, gate, reader, endin
         elif ending == "size":
             topic.publish(bytes(bursts.LINGER_BYTES))
         else:
-            api.topic("answers").subscribe().close()
+            with pytest.raises(zmesh.RequestTimeout):
+                answers.receive(0.001)
         assert values(events, 14) == [0, 0, 1, 2, *range(10)]
     assert len(gate.ops) == 4
 

@@ -89,6 +89,7 @@ class AsyncClientTopics(ClientPublisher):
         return AsyncBatchStream(self._batches(request))
 
     async def _batches(self, request: Request) -> AsyncGenerator[EventBatch]:
+        await self._before_subscribing()
         async with aclosing(self._dispatcher.items(request)) as items:
             async for item in items:
                 yield decode(item, type=EventBatch)

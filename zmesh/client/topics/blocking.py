@@ -223,6 +223,7 @@ class BlockingClientTopics(ClientPublisher):
         signal.acquire()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
+        run_blocking(self._before_subscribing())
         return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach, self._bursts)
 
     def _open_stream(self, request: Request) -> BlockingBatchStream:

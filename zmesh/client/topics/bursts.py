@@ -54,6 +54,8 @@ MESSAGE_LIMIT_DIVISOR: Final = 4
 MAX_BURSTS: Final = 16
 # A burst remembers its topics, so it closes when it has this many. A client remembers as many allowed topics.
 MAX_TOPICS: Final = 16_384
+# In place of a topic, this stands for all events except those that wait for a slow subscriber. No topic has this name.
+NOT_WAITING: Final = ""
 
 
 def release(lock: threading.Lock) -> None:
@@ -149,7 +151,11 @@ class Burst:
 
     def has_events(self, topic: str | None) -> bool:
         """Whether the node may lack events of a topic, or of any topic if that is None."""
-        return not self.has_ended and (topic is None or topic in self._unfinished)
+        if self.has_ended:
+            return False
+        if topic == NOT_WAITING:
+            return self._unfinished is self._topics
+        return topic is None or topic in self._unfinished
 
     def call_when_sent(self, topic: str | None, wake: Callable[[], object]) -> None:
         """Close the burst, and call ``wake`` once ``has_events(topic)`` is false: from any thread, and maybe twice."""
