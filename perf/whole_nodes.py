@@ -18,6 +18,9 @@ nodes and agents as active. The measured time excludes enrolling the nodes and i
 The fair clock slows down while threads wait for a CPU, and errs in the nodes' favour (docs/reference/benchmarks.md).
 It needs ``gcc`` and an otherwise idle machine. Its results end in ``_fair_s``, and all others are in real time.
 
+To overload the mesh, give it fewer cores: on a machine with two, ``taskset -c 0 python perf/whole_nodes.py ...`` halves
+its CPU time. The phases then take longer, but must lose nothing.
+
 A phase lasts until its slowest node has finished. The exit code is 1 if anything is lost or unfinished, or if a healthy
 node is declared dead.
 """
@@ -201,11 +204,12 @@ def parse(argv: list[str]) -> argparse.Namespace:
 def main(argv: list[str]) -> int:
     options = parse(argv)
     address = None if options.ordinary else separate_machines()
+    if options.clock == "fair":
+        start_fair_clock()
+    niceness = os.nice(0)
     # The script must keep its limits and steer the clock, however busy the nodes are.
     with contextlib.suppress(PermissionError):
         os.nice(-20)
-    if options.clock == "fair":
-        start_fair_clock()
     settings: dict[str, Any] = {"listen": "tcp://*:0"}
     if not options.ordinary:
         if address is None:
@@ -238,6 +242,7 @@ def main(argv: list[str]) -> int:
             settings=settings | ({"timings": SLOW} if case == "thousand" else {}),
             timeout_s=options.timeout_s,
             subscribes_early=options.early,
+            niceness=niceness,
         )
         variant = f"{count} nodes, {setup.per_process} a process" + (", fair clock" if options.clock == "fair" else "")
         results.measure(case, [Contender(OURS, variant, partial(measure, function, setup))])

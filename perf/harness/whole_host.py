@@ -46,6 +46,7 @@ class Setup:
     settings: dict[str, Any]
     timeout_s: float
     subscribes_early: bool
+    niceness: int = 0  # with which the script was started
 
     def parts(self) -> list[Sequence[int]]:
         """Return the nodes of each process. The last two have one each: the node to be killed, and the late one."""
@@ -183,7 +184,7 @@ def run_host(setup: Setup, gauges: Gauges, channel: Channel, job: Job) -> None:
     libc = ctypes.CDLL(None)
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     # Only the script has a raised priority.
-    os.nice(max(0, -os.nice(0)))
+    os.setpriority(os.PRIO_PROCESS, 0, setup.niceness)
     if setup.per_process > 1:
         gc.set_threshold(50_000)
         libc.mallopt(M_ARENA_MAX, 1)
