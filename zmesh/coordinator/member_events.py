@@ -317,7 +317,7 @@ class MemberEventHandler:
             # Time is measured by counting checks, which leaves out the time when this process was suspended.
             waited_s = before.get(link, 0.0)
             if waited_s < self._timings.resume_window_s:
-                self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
+                self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S / self._timers.slowdown
             else:
                 reason = f"node {node_id} is alive, but this node could not connect to it for {waited_s:g} s"
                 self._links.close(node_id, reason)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from collections.abc import Hashable
 from io import BytesIO
 from math import inf
 from typing import Final
@@ -27,6 +28,14 @@ from zmesh.messaging.protocol.frames import Kind, with_expired_state
 # The peer is probed after this long without an acknowledgement. That is many round trips on a LAN, and on a WAN it
 # costs at most an unnecessary probe.
 PROBE_WAIT: Final = Backoff(0.2, 3.0)
+# A link is *backlogged* while its oldest frame has been unacknowledged for this long.
+BACKLOGGED_S: Final = 1.0
+# On a backlogged link, an overdue request is repeated only once in this many round trips, so that the backlog shrinks.
+ROUND_TRIPS_PER_REPEAT: Final = 4
+# Only a probe ends a backlog whose frames were really lost, so it is repeated at least this often.
+MAX_PROBE_PAUSE_S: Final = 15.0
+# A backlog may never end, so the repeated requests are forgotten when there are this many.
+MAX_REPEATED_REQUESTS: Final = 50_000
 
 
 class UnacknowledgedFrame(Struct):
@@ -73,6 +82,7 @@ class SendSession:
     __slots__ = (
         "_probe_at",
         "_probe_wait_s",
+        "_repeat_at",
         "_resent_below",
         "ack_took_s",
         "acked",
@@ -99,6 +109,8 @@ class SendSession:
         self._probe_wait_s = PROBE_WAIT.first_s
         # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
         self._resent_below = 0
+        # During a backlog, this maps each overdue request to the time from which it may be repeated again.
+        self._repeat_at: dict[Hashable, float] = {}
 
     @property
     def room_bytes(self) -> int:
@@ -208,6 +220,25 @@ class SendSession:
                 frame.parts = (with_expired_state(encoded, number), *attachments)
                 return True
         return False
+
+    def may_repeat(self, now: float, request: Hashable) -> bool:
+        """Decide whether to send an overdue request again now. ``request`` is any key that identifies it.
+
+        Frames that stay unacknowledged show that the peer has yet to read the request, or that this node has yet to
+        read the answer. A repetition would only make that queue longer. For example, if acknowledgements take 2 s, a
+        request is repeated every 8 s.
+        """
+        round_trip_s = now - self.held[0].committed_at if self.held else 0.0
+        if round_trip_s < BACKLOGGED_S or len(self._repeat_at) >= MAX_REPEATED_REQUESTS:
+            self._repeat_at.clear()
+            return True
+        if now < self._repeat_at.get(request, -inf):
+            return False
+        pause_s = ROUND_TRIPS_PER_REPEAT * round_trip_s
+        if request is SendProbe:
+            pause_s = min(pause_s, MAX_PROBE_PAUSE_S)
+        self._repeat_at[request] = now + pause_s
+        return True
 
     def want_probe(self, now: float) -> None:
         """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""

@@ -154,6 +154,27 @@ def test_a_peer_that_acknowledges_late_is_probed_later(session: SendSession, too
     assert session.next_deadline() == pytest.approx(took_s + wait_s)
 
 
+@pytest.mark.parametrize(("round_trip_s", "repeats"), [(0, 60), (0.5, 60), (1.5, 10), (3, 5), (60, 1)])
+def test_requests_are_repeated_once_in_four_round_trips_of_a_backlog(round_trip_s: float, repeats: int) -> None:
+    session = SendSession(CREDIT)
+    repeated = []
+    for now in range(60):
+        sent = commit(session, now=now - round_trip_s)
+        repeated += [request for request in "ab" if session.may_repeat(now, request)]
+        session.receive(now, sent.first + 1, 0, False)
+    assert repeated == ["a", "b"] * repeats
+
+
+@pytest.mark.parametrize(("key", "times"), [("a", [1, 5, 25]), (SendProbe, [1, 5, 20, 35])])
+def test_a_peer_that_reads_nothing_gets_few_repetitions_until_it_has_caught_up(
+    session: SendSession, key: object, times: list[int]
+) -> None:
+    commit(session)
+    assert [now for now in range(1, 40) if session.may_repeat(now, key)] == times
+    session.receive(40, 2, 0, False)
+    assert session.may_repeat(40, key)
+
+
 def test_progress_after_a_retransmission_makes_the_wait_200_ms_again(session: SendSession) -> None:
     commit(session)
     commit(session)

@@ -32,8 +32,8 @@ from zmesh.messaging.protocol.topic_codec import (
 )
 from zmesh.messaging.runtime import NodeRuntime
 
-# An exchange that takes this long is started again, because the session may have been lost.
-EXCHANGE_TIMEOUT: Final = Backoff(2.0, 30.0)
+# An unanswered request is repeated with this backoff, because the session may have been lost.
+ASK_AGAIN: Final = Backoff(2.0, 30.0)
 # If reading the publisher's clock takes longer than this, the clock is read once more. The first reading often includes
 # the time to connect, and that error would make the subscription start too early.
 SLOW_READING_S: Final = 0.002
@@ -135,15 +135,9 @@ class CatchUp:
         return self._interruptions.get((peer.node_id, peer.incarnation)) or _Interruption(-inf, {}, False)
 
     async def _run(self, peer: PeerSubscription, is_new: bool) -> None:
-        timeout_s = EXCHANGE_TIMEOUT.first_s
         while peer in self._due:
             del self._due[peer]
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._exchange(peer, has_observers=is_new and self._observers.members.is_in_groups)
-            except TimeoutError:
-                self._due[peer] = None
-                timeout_s = EXCHANGE_TIMEOUT.longer(timeout_s)
+            await self._exchange(peer, has_observers=is_new and self._observers.members.is_in_groups)
         # Finishing confirms the subscriptions, which may deliver messages. A handler starts by making its own task the
         # current one, which asyncio forbids while this task runs. So finish in a plain callback.
         self._runtime.loop.call_soon(self._finish, peer)
@@ -195,8 +189,16 @@ class CatchUp:
     ) -> CatchUpReply:
         """Send a request, and return its reply. Every reply has the publisher's time, even without ``entries``."""
         with self._replies.expect(peer.node_id) as pending:
-            self._unicast.send_control(peer.node_id, CatchUpRequest(pending.request_id, list(entries), is_last))
-            return await pending.future
+            request = CatchUpRequest(pending.request_id, list(entries), is_last)
+            self._unicast.send_control(peer.node_id, request)
+            wait_s = ASK_AGAIN.first_s
+            while True:
+                await asyncio.wait([pending.future], timeout=wait_s)
+                if pending.future.done():
+                    return pending.future.result()
+                # The reply to any copy counts, so the exchange finishes however slow the two nodes are.
+                self._unicast.repeat_control(peer.node_id, request, key=(CatchUpRequest, pending.request_id))
+                wait_s = ASK_AGAIN.longer(wait_s)
 
     def _receive_reply(self, node_id: str, reply: CatchUpReply, _body: bytes | None) -> None:
         peer = self._subscriptions.peers.get(node_id)

@@ -132,6 +132,7 @@ class FrameHistory:
         self.spread_s = 0.0
         # This is true while publishing must wait, because the history may neither grow nor drop frames.
         self.is_full = False
+        self._timers = runtime.timers
         self._segment_s = SEGMENT_S * runtime.timeout_scale
         self._newer = _Segment()
         self._older = _Segment()
@@ -140,6 +141,8 @@ class FrameHistory:
         self._newer_since = -inf
         # While a rotation waits for ``publications`` to reach all members, this is the end of that wait.
         self._keep_until: float | None = None
+        # No segment is dropped for its age before this time, because an invited node may still need it.
+        self._awaited_until = -inf
 
     def add(self, frame: HeldFrame) -> None:
         if not self._newer_bytes and not self._older.frames:
@@ -169,8 +172,14 @@ class FrameHistory:
         groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
         return max(map(self.publications.add, groups))
 
-    def tick(self, now: float) -> float:
-        """Drop the older segment if that is due, which also ends ``is_full``. Returns when to call this again."""
+    def tick(self, now: float, is_awaited: Callable[[], bool]) -> float:
+        """Drop the older segment if that is due, which also ends ``is_full``. Returns when to call this again.
+
+        ``is_awaited`` tells whether a node is about to catch up. That may take minutes under overload, so frames are
+        then dropped only to make room, and not for their age.
+        """
+        if now >= self._rotate_at and self._keep_until is None and is_awaited():
+            self._awaited_until = now + self._segment_s
         if now >= self._rotate_at:
             self.is_full = False
             self._rotate(now)
@@ -183,7 +192,10 @@ class FrameHistory:
     def _rotate_at(self) -> float:
         if self._keep_until is not None:
             return self._keep_until
-        return self._newer_since + self._segment_s if self._newer.frames or self._older.frames else inf
+        if not (self._newer.frames or self._older.frames):
+            return inf
+        # Overload slows the gossip that brings subscriptions by the same factor.
+        return max(self._newer_since + self._segment_s * self._timers.slowdown, self._awaited_until)
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""

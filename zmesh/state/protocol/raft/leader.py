@@ -342,7 +342,7 @@ class Leader:
     def _is_quiet(self, now: float) -> bool:
         """Whether there was no work or delay for a while, and every peer is up, has the whole log and responds."""
         state = self.state
-        if now < self._awake_until or state.timeout_scale.factor(now) > 1:
+        if now < self._awake_until or state.timeout_scale.factor(now) > state.timeout_scale.slowdown:
             return False
         return all(
             peer.match == state.log.last_index

@@ -265,6 +265,8 @@ class TimeoutScale:
     """The factor by which a member stretches its election timeout, after the delays that it has recently seen.
 
     With a fixed timeout, overloaded members depose a working leader, and abandon each election before its votes arrive.
+    The driver also sets ``slowdown``, the factor by which a lack of CPU time slows this node down. The timeout grows at
+    least by that factor, and so do the limits.
     """
 
     # The timeout becomes this multiple of an observed delay. One lost heartbeat is too short to stretch it.
@@ -273,6 +275,7 @@ class TimeoutScale:
     HALF_LIFE_S: Final = 10.0
 
     def __init__(self, timeout_s: float) -> None:
+        self.slowdown = 1.0
         self._timeout_s = timeout_s
         self._peak = 1.0
         self._peak_at = -inf
@@ -280,12 +283,13 @@ class TimeoutScale:
     def record_delay(self, now: float, delay_s: float) -> None:
         """Record the delay of a message or timer. One beyond the longest timeout is an outage, and is ignored."""
         needed = self.MARGIN * delay_s / self._timeout_s
-        if needed > 1.0 and needed > self.factor(now) and delay_s < self.MAX_FACTOR * self._timeout_s:
-            self._peak = min(needed, self.MAX_FACTOR)
+        max_factor = self.MAX_FACTOR * self.slowdown
+        if needed > 1.0 and needed > self.factor(now) and delay_s < max_factor * self._timeout_s:
+            self._peak = min(needed, max_factor)
             self._peak_at = now
 
     def factor(self, now: float) -> float:
-        return max(1.0, self._peak * exp2((self._peak_at - now) / self.HALF_LIFE_S))
+        return max(self.slowdown, self._peak * exp2((self._peak_at - now) / self.HALF_LIFE_S))
 
 
 class _Section(Struct, gc=False):
