@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.support.directed import DirectedNode, directed
+from tests.support.directed import DirectedNode, directed, ephemeral
 from tests.support.meshes import simulated
 from zmesh.testing.environment.machine import SimulatedMachine
 
@@ -190,3 +190,27 @@ async def test_message_is_found_at_every_moment_of_its_senders_revival(mesh):
         assert (found.state, list(places(found))) == ("queued", ["sender/2"])
         await asyncio.sleep(0.13)
     assert "worker/2" in places(await operator.call(operator.network.why, receipts[0].message_id))
+
+
+@pytest.mark.parametrize("way", ["durable send to a capability", "durable send_message"])
+@directed
+async def test_forwarded_message_is_found_after_its_ephemeral_sender_has_vanished(mesh, way):
+    await mesh.node("server")
+    operator, web = await ephemeral(mesh, "operator"), await ephemeral(mesh, "web")
+    agent = await web.agent(1)
+    await asyncio.sleep(1)
+    receipt = await web.call(DURABLE_SENDS[way], web.network, agent)
+    mesh.power_off("web")
+    found = await operator.call(operator.network.why, receipt.message_id)
+    assert (found.state, list(places(found))) == ("queued", ["server"])
+
+
+@simulated
+async def test_message_is_found_in_a_client_that_cannot_deliver_it(mesh):
+    operator, _, _ = await three_nodes(mesh)
+    client = await mesh.node("laptop", client=True)
+    await client.register_agent(5)
+    await (await client.send_message(zmesh.AgentMessage(5, 2, b"x"), wait_for_ready=True)).delivered()
+    with mesh.simulation.partition("worker"):
+        receipt = await client.send_message(zmesh.AgentMessage(5, 2, b"x"))
+        assert list(places(await operator.why(receipt.message_id))) == ["laptop"]
