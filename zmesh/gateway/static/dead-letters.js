@@ -1,7 +1,7 @@
 // The dead letters of the whole mesh: their list, the details of one, and replaying or deleting them.
 
 import { isConfirmed, refreshView, runOnce } from "./actions.js";
-import { $, write, writeFacts, writeOrHide } from "./elements.js";
+import { $, parsed, write, writeFacts, writeOrHide } from "./elements.js";
 import { call, now, read } from "./gateway.js";
 import { sum } from "./mesh.js";
 import { href, queryOf, withFilters } from "./routes.js";
@@ -113,7 +113,7 @@ async function showDetails(letter) {
   $("letter").showModal();
   if (letter.is_sealed) return;
   try {
-    const details = await (await call(`v1/dead-letters/show/${pathOf(letter)}`)).json();
+    const details = parsed(await (await call(`v1/dead-letters/show/${pathOf(letter)}`)).text());
     if (details.letter.failed_ms !== letter.failed_ms) throw new Error("this dead letter no longer exists");
     if (opened !== letter) return;
     showFacts(details.letter);
