@@ -40,8 +40,9 @@ async def _register_slowly(side: Side) -> None:
 
 
 def cases() -> Iterator[Case]:
-    for size in (0, CROWD):
-        case = partial(Case, setup=_crowd(size))
+    crowd = _crowd(CROWD)
+    for size, setup in ((0, None), (CROWD, crowd)):
+        case = partial(Case, setup=setup)
         yield case(f"agents/idle-second/{size}", 2, pause_s=1, node=lambda _side: object)
         yield case(
             f"agents/register/{size}",
@@ -50,6 +51,7 @@ def cases() -> Iterator[Case]:
             nats=lambda side: partial(nats_subscribe_and_close, side),
         )
         yield case(f"agents/register-slowly/{size}", 10, node=lambda side: partial(_register_slowly, side))
+    case = partial(Case, setup=crowd)
     yield case(f"agents/by-id/{CROWD}", 500, python=lambda side: partial(side.mesh.registry.agent, FIRST_ID + 7))
     yield case(
         f"agents/find-one/{CROWD}",

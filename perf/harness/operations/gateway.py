@@ -89,6 +89,8 @@ class GatewayClient:
         self._rust = program
 
         async def send_burst() -> None:
+            assert program.stdin is not None
+            assert program.stdout is not None
             program.stdin.write(b"%d\n" % RUST_BURST)
             assert await program.stdout.readline(), "the Rust program has ended"
 

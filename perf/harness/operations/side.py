@@ -86,7 +86,7 @@ class Side:
 
     async def invite(self) -> str:
         self.agent = await self.mesh.register_agent(SENDER, handler=self.count)
-        return self.mesh.invite(machines=MACHINES - 1)
+        return str(self.mesh.invite(machines=MACHINES - 1))
 
     async def converge(self) -> None:
         """Wait until all machines vote. Fails if they could use anything but TCP."""
@@ -117,7 +117,7 @@ class Side:
     async def connect_to_redis(self) -> int:
         """Return the id of the server's process."""
         self.redis = library("redis-py", "redis.asyncio").from_url(f"redis://{self._job.address}", max_connections=1000)
-        return (await self.redis.info())["process_id"]
+        return int((await self.redis.info())["process_id"])
 
     async def set_up(self, name: str) -> int:
         """Become the other end of a case. Returns how many messages this process has handled so far."""
@@ -184,8 +184,8 @@ async def client(channel: Channel, job: Job) -> None:
 
 def node(channel: Channel, job: Job) -> None:
     """Run ``zmesh-node`` as a machine of its own. The first one serves the gateway."""
-    from zmesh.node import real_environment
     from zmesh.tools.start import zmesh_node
+    from zmesh.transport.connections import NodeTransports
 
     @zmesh.lifespan
     async def lifespan(network: zmesh.AgentNetwork) -> AsyncIterator[None]:
@@ -199,8 +199,10 @@ def node(channel: Channel, job: Job) -> None:
     sys.argv += ["--agent", f"{__name__}:lifespan", "--log-level", "error"]
     if job.number == 0:
         sys.argv += ["--http", f"127.0.0.1:{job.address}", "--zmq", str(int(job.address) + 1)]
-    # Clients need the setting ``unix_sockets``, but the nodes would then use such sockets among themselves too.
-    transports = real_environment.NodeTransports
-    without_unix = lambda *arguments, **options: transports(*arguments, **options | {"uses_unix": False})  # noqa: E731
-    with patch.object(real_environment, "NodeTransports", without_unix), patch("sys.stdout", None):
+
+    def without_unix(*arguments: Any, **options: Any) -> NodeTransports:
+        """Clients need the setting ``unix_sockets``, but the nodes would use such sockets among themselves too."""
+        return NodeTransports(*arguments, **options | {"uses_unix": False})
+
+    with patch("zmesh.node.real_environment.NodeTransports", without_unix), patch("sys.stdout", None):
         sys.exit(zmesh_node())

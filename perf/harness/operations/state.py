@@ -184,7 +184,12 @@ def _key(number: int) -> str:
 
 
 def _listing(
-    name: str, count: int, prefix: str, operation: Callable[[Any], object], level: ConsistencyLevel, **rivals: Prepare
+    name: str,
+    count: int,
+    prefix: str,
+    operation: Callable[[Any], object],
+    level: ConsistencyLevel,
+    redis: Prepare | None = None,
 ) -> Case:
     """Return a case among 10,000 keys. With NATS, every such operation is a watch that ends after the last key."""
 
@@ -202,7 +207,7 @@ def _listing(
         return partial(watch_nats, side)
 
     return Case(
-        name, count, setup=fill, python=lambda side: partial(operation, side.mesh.state), nats=with_nats, **rivals
+        name, count, setup=fill, python=lambda side: partial(operation, side.mesh.state), nats=with_nats, redis=redis
     )
 
 
@@ -235,6 +240,11 @@ async def _read_all(state: Any) -> None:
     await result(state.items("all/"))
 
 
+async def _get_each(state: Any) -> None:
+    for key in await result(state.keys("all/")):
+        await result(state.get(key))
+
+
 async def _redis_read_all(client: Any) -> None:
     await client.mget(await client.keys("all/*"))
 
@@ -250,4 +260,5 @@ def cases() -> Iterator[Case]:
     yield from _listings("all/", KEYS, count=3)
     yield from _listings("all/few/", FEW_KEYS, count=30)
     redis = _with_redis_keys(_redis_read_all)
+    yield _listing(f"keys/get-each/{KEYS}", 1, "all/", _get_each, ConsistencyLevel.EVENTUAL, redis=redis)
     yield _listing(f"keys/values/{KEYS}", 1, "all/", _read_all, ConsistencyLevel.EVENTUAL, redis=redis)

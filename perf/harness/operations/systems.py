@@ -68,8 +68,8 @@ class System:
             before_s = self._cpu_s()
             time.sleep(QUIET_S)
             if self._cpu_s() - before_s < QUIET_CPU_S and not any(map(_has_work, self._pids)):
-                break
-        return before_s
+                return before_s
+        return self._cpu_s()
 
 
 def _has_work(pid: int) -> bool:
@@ -121,7 +121,8 @@ def start_nats(stack: ExitStack, loop: str) -> System:
         servers[port] = pid
     group = _start_clients(stack, "nats", next(iter(servers)), loop)
     group.call(Side.connect_to_nats)
-    return System(group, *group.processes, list(servers.values()))
+    client, peer = group.processes
+    return System(group, client, peer, list(servers.values()))
 
 
 def start_redis(stack: ExitStack, loop: str) -> System:
@@ -130,4 +131,5 @@ def start_redis(stack: ExitStack, loop: str) -> System:
     stack.enter_context(redis_server(port))
     group = _start_clients(stack, "redis", port, loop)
     pid, _ = group.call(Side.connect_to_redis)
-    return System(group, *group.processes, [pid])
+    client, peer = group.processes
+    return System(group, client, peer, [pid])

@@ -75,7 +75,7 @@ def cases() -> Iterator[Case]:
     yield _case("dataclass", 20_000, ITEM, Item, _with_msgspec)
     yield _case("same-fields-as-another", 10_000, Opened("hall", 1.5), Opened, _with_msgspec)
     yield _case("1000-dataclasses", 50, [Item(**FIELDS) for _ in range(1000)], list[Item], _with_msgspec)
-    yield _case("1000-dicts", 50, [dict(FIELDS) for _ in range(1000)], list[dict], _with_msgspec)
+    yield _case("1000-dicts", 50, [dict(FIELDS) for _ in range(1000)], list[dict[str, Any]], _with_msgspec)
     yield _case("model", 10_000, MODELS[0], Model, _as_model)
     yield _case("1000-models", 20, MODELS, list[Model], _as_models)
     yield _case("small-array", 10_000, ARRAY[0, :16], np.ndarray, _with_pickle)
