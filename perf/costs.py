@@ -57,7 +57,8 @@ from zmesh.base.model import now_ms
 from zmesh.base.version import PROTOCOL_VERSION
 from zmesh.client.async_channels import AttachedChannel
 from zmesh.client.connection import Connection, TimeLimits
-from zmesh.client.topics.bursts import MAX_BATCH_BYTES, Burst, Bursts
+from zmesh.client.topics.burst import MAX_BATCH_BYTES, Burst
+from zmesh.client.topics.bursts import Bursts
 from zmesh.client.topics.publishing import ClientPublisher
 from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
 from zmesh.frontend.token_expiry import ExpiryMonitor

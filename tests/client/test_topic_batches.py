@@ -12,7 +12,7 @@ import zmesh
 from tests.client.apis import output_of_client
 from tests.client.test_topics import POLICY, values
 from tests.support.real_meshes import PATIENCE_S, config, until
-from zmesh.client.topics import batch_sender, bursts
+from zmesh.client.topics import batch_sender, burst, bursts
 from zmesh.messaging.agent import Agent
 from zmesh.node.clients.messages import Op
 from zmesh.node.clients.topics import TopicOperations
@@ -27,8 +27,8 @@ attached = pytest.mark.parametrize("api_kind", ["blocking", "async"])
 def timeless_bursts(monkeypatch):
     """A burst begins after one event, and neither the burst nor its lingering ends by the clock."""
     monkeypatch.setattr(bursts, "BURST_EVENTS", 1)
-    monkeypatch.setattr(bursts, "BURST_IDLE_S", 2 * PATIENCE_S)
-    monkeypatch.setattr(bursts, "LINGER_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(burst, "BURST_IDLE_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(burst, "LINGER_S", 2 * PATIENCE_S)
 
 
 class RequestGate:
@@ -164,7 +164,7 @@ def test_slow_topics_hold_back_no_other_and_keep_their_order(api, gate, reader, 
 def test_burst_with_many_waiting_requests_leaves_further_events_to_a_new_one(
     api, node, gate, reader, stall, monkeypatch
 ):
-    monkeypatch.setattr(bursts, "LINGER_S", 0.0)
+    monkeypatch.setattr(burst, "LINGER_S", 0.0)
     slow = [api.topic(f"rows.{number}", int) for number in range(batch_sender.MAX_OPEN_REQUESTS // 2)]
     stalled = [stall(topic) for topic in slow]
     alarms = api.topic("alarms", int)
@@ -310,7 +310,7 @@ def test_dense_stream_lingers_until_its_batch_is_needed(api, gate, reader, endin
         if ending == "flush":
             topic.flush()
         elif ending == "size":
-            topic.publish(bytes(bursts.LINGER_BYTES))
+            topic.publish(bytes(burst.LINGER_BYTES))
         else:
             with pytest.raises(zmesh.RequestTimeout):
                 answers.receive(0.001)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -12,7 +13,7 @@ from zmesh.base.lazy import load_cached
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
-from zmesh.client.topics.bursts import Burst, Bursts
+from zmesh.client.topics.bursts import Bursts
 from zmesh.client.topics.publishing import ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.local_nodes import LocalNodes
@@ -20,11 +21,14 @@ from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
 from zmesh.topics.reader import AsyncBatchStream
 
+if TYPE_CHECKING:
+    from zmesh.client.topics.burst import Burst
+
 
 class AsyncClientTopics(ClientPublisher):
     """Publishes and subscribes over the connection of an ``AsyncClient``.
 
-    A burst, which is a rapid series of events, is sent by a background thread instead (see ``bursts.py``). A thread
+    A burst, which is a rapid series of events, is sent by a background thread instead (see ``burst.py``). A thread
     cannot use the async connection, so these threads share one ``BlockingClient``.
     """
 

@@ -10,7 +10,7 @@ from msgspec import Struct
 from zmesh.base.lazy import load
 from zmesh.client.sender import ReplyStream, RequestSender
 from zmesh.errors import PeerLost
-from zmesh.node.clients.messages import BatchProgress, Op, Options, Request, decode, encode
+from zmesh.node.clients.messages import PUBLISH_OPTIONS, BatchProgress, Op, Request, decode, encode
 from zmesh.topics.backend import BurstEvent
 
 # The encoding of a ``BurstEvent`` takes at most this much, apart from its payload and its strings.
@@ -20,8 +20,6 @@ EVENT_OVERHEAD_BYTES: Final = 80
 MAX_OPEN_REQUESTS: Final = 8
 # A client keeps the errors of so many topics until they are raised. Further errors are only logged.
 MAX_FAILED_TOPICS: Final = 16_384
-# If the node dies before it answers, the events go to the next node. A rare duplicate is better than a loss.
-RESEND: Final = Options(idempotent=True)
 
 
 def size_of(event: BurstEvent) -> int:
@@ -104,7 +102,7 @@ class BatchSender:
     async def _start(self, events: list[BurstEvent]) -> set[str]:
         """Send a request, and wait for the node's first answer. Return the topics that wait."""
         try:
-            replies = self._sender.open(Request(Op.TOPIC_PUBLISH_MANY, "", encode(events), RESEND))
+            replies = self._sender.open(Request(Op.TOPIC_PUBLISH_MANY, "", encode(events), PUBLISH_OPTIONS))
             item = await replies.receive()
         except Exception as error:  # noqa: BLE001 - the next use of each topic raises it
             self._record_errors(events, {event.topic: error for event in events})

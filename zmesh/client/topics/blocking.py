@@ -9,18 +9,21 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from zmesh.base.model import Overflow
 from zmesh.base.public import exported_from
 from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
-from zmesh.client.topics.bursts import Burst, Bursts, release
+from zmesh.client.topics.bursts import Bursts
 from zmesh.client.topics.publishing import ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import BatchStream, EventBatch, SubscribeOptions
 from zmesh.topics.topic import Event, Subscription, Topic
+
+if TYPE_CHECKING:
+    from zmesh.client.topics.burst import Burst
 
 T = TypeVar("T")
 
@@ -219,7 +222,12 @@ class BlockingClientTopics(ClientPublisher):
     async def _wait(self, burst: Burst, topic: str | None) -> None:
         signal = threading.Lock()
         signal.acquire()
-        burst.call_when_sent(topic, partial(release, signal))
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # The lock is already released.
+                signal.release()
+
+        burst.call_when_sent(topic, wake)
         signal.acquire()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:

@@ -343,6 +343,11 @@ class FrameReader:
             raise ProtocolViolation("malformed_frame", f"{error!s:.200}") from None
 
 
+# These are the options of a request to publish. If the node dies before it answers, the events go to the next node. A
+# rare duplicate is better than a loss.
+PUBLISH_OPTIONS: Final = Options(idempotent=True)
+
+
 class BatchProgress(Struct, omit_defaults=True):
     """An item of the answer to ``topic.publish_many``. There is none if all events are published at once."""
 
