@@ -202,7 +202,8 @@ def node(channel: Channel, job: Job) -> None:
 
     def without_unix(*arguments: Any, **options: Any) -> NodeTransports:
         """Clients need the setting ``unix_sockets``, but the nodes would use such sockets among themselves too."""
-        return NodeTransports(*arguments, **options | {"uses_unix": False})
+        options["uses_unix"] = False
+        return NodeTransports(*arguments, **options)
 
     with patch("zmesh.node.real_environment.NodeTransports", without_unix), patch("sys.stdout", None):
         sys.exit(zmesh_node())
