@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from contextlib import asynccontextmanager
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import expect
@@ -185,7 +186,7 @@ def test_double_click_on_retry_all_retries_once_with_one_audit_entry(background,
 
 def test_double_click_calls_sends_and_writes_once(page):
     posts = []
-    page.on("request", lambda request: request.method != "GET" and posts.append(request.url.split("/")[4]))
+    page.on("request", lambda request: request.method != "GET" and posts.append(urlsplit(request.url).path))
     open_view(page, "Functions", "ring")
     page.get_by_label("bell", exact=True).fill("front door")
     press_twice(page, "Call")
@@ -201,7 +202,7 @@ def test_double_click_calls_sends_and_writes_once(page):
     press_twice(page, "Write")
     expect(page.locator("#state tbody")).to_contain_text("light")
     expect_audited(page, "call ring")
-    assert posts == ["request", "request", "send", "state"]
+    assert posts == ["/v1/request/ring", "/v1/request/count", "/v1/send/count", "/v1/state-text"]
     assert runs["front door"] == 1
 
 
