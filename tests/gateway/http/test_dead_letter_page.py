@@ -15,7 +15,7 @@ from tests.gateway.support.browsers import PATIENCE_MS, chromium, open_view, ope
 from tests.gateway.support.gateways import new_token
 from tests.gateway.support.strange_agent import SCRIPT
 from tests.gateway.support.threads import in_background
-from tests.support.real_meshes import PATIENCE_S, Mesh, until
+from tests.support.real_meshes import Mesh, node_of, until
 from tests.tools.programs import soon, start_node
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security.keystore import Keystore
@@ -34,20 +34,12 @@ class Shop(NamedTuple):
     handled: list[object]
     is_working: asyncio.Event
 
-    async def wait_for_letters(self, count):
-        async with asyncio.timeout(PATIENCE_S):
-            while len(await self.worker.dead_letters()) != count:  # noqa: ASYNC110  # there is no event for this
-                await asyncio.sleep(0.1)
-
-    async def fail(self, payloads, **options):
-        before = len(await self.worker.dead_letters())
+    async def send(self, payloads, **options):
         sender = await self.desk.register_agent()
         await asyncio.gather(*(sender.send(9, payload, durable=True, **options) for payload in payloads))
-        await self.wait_for_letters(before + len(payloads))
 
-    async def fail_order(self, order):
+    async def publish(self, order):
         await self.desk.topic("orders", dict[str, int]).publish(order, durable=True)
-        await self.wait_for_letters(1)
 
 
 @asynccontextmanager
@@ -97,6 +89,13 @@ def page(browser, shop):
         yield window
 
 
+def fail(background, sending, total):
+    """Send messages, and wait until the worker has stored this total of dead letters."""
+    background.run(sending)
+    durable = node_of(background.value.worker).durable
+    soon(lambda: background.run(durable.count_dead_letters()) == total, "the messages do not become dead letters")
+
+
 def press(page, name):
     page.get_by_role("button", name=name, exact=True).dblclick()
 
@@ -113,7 +112,7 @@ def commands_of(shop, name):
 
 def test_letter_of_another_node_is_shown_downloaded_and_replayed(background, shop, page):
     order = {"total": 2**60 + 1}
-    background.run(shop.fail_order(order))
+    fail(background, shop.publish(order), total=1)
     open_view(page, "Dead letters")
     expect(page.locator("#letters-coverage")).to_contain_text("1 dead letter in the mesh")
     expect(page.locator("#letter-list tbody")).to_contain_text(f"ValueError: cannot handle {SCRIPT}")
@@ -135,7 +134,7 @@ def test_letter_of_another_node_is_shown_downloaded_and_replayed(background, sho
 
 
 def test_sealed_letter_stays_sealed_and_is_deleted(background, shop, page):
-    background.run(shop.fail([b"secret"], sealed=True))
+    fail(background, shop.send([b"secret"], sealed=True), total=1)
     open_view(page, "Dead letters")
     page.get_by_role("button", name="Open dead letter").click()
     expect(page.locator("#letter-payload")).to_contain_text("sealed")
@@ -152,7 +151,7 @@ def test_sealed_letter_stays_sealed_and_is_deleted(background, shop, page):
 
 def test_ten_thousand_letters_are_paged_and_deleted_but_not_a_later_one(background, shop, page, caplog):
     caplog.set_level(logging.CRITICAL, "zmesh")
-    background.run(shop.fail([b"%d" % number for number in range(10_000)]))
+    fail(background, shop.send([b"%d" % number for number in range(10_000)]), total=10_000)
     newest = background.run(shop.worker.dead_letters())[-1].letter
     open_view(page, "Dead letters")
     expect(page.locator("#letters-coverage")).to_contain_text("10,000 dead letters in the mesh")
@@ -162,7 +161,7 @@ def test_ten_thousand_letters_are_paged_and_deleted_but_not_a_later_one(backgrou
     expect(page.locator("#letter-list button")).to_have_text([f"Open {newest - back}" for back in range(50, 100)])
 
     press(page, "Delete all")
-    background.run(shop.fail([b"later"]))
+    fail(background, shop.send([b"later"]), total=10_001)
     confirm(page, "Delete 10,000 dead letters of desk/2?")
     expect(page.locator("#letters-result")).to_have_text("Deleted 10,000 dead letters.")
     assert [letter.letter for letter in background.run(shop.worker.dead_letters())] == [newest + 1]
@@ -184,7 +183,7 @@ def test_node_that_does_not_answer_is_named(shop, page):
 
 
 def test_missing_permission_is_not_shown_as_no_letters(background, shop, browser):
-    background.run(shop.fail([b"private"]))
+    fail(background, shop.send([b"private"]), total=1)
     (letter,) = background.run(shop.worker.dead_letters())
     token = new_token(shop.desk, "guest", may=["ask >", "read >"])
     with opened(browser) as page:
