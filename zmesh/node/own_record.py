@@ -161,7 +161,7 @@ class OwnRecord:
 
     def apply_relays(self, notice: RelaysNotice) -> None:
         """Adopt the relays that the control plane has chosen. It has announced them to the mesh already."""
-        self.current = self.current.changed(via=notice.via)
+        self.current = self.current.changed(via=notice.via, agents=self._agent_records())
         self._registry.table.update_self(self.current)
         # A failure is harmless. Only ``zmesh invite`` reads the relays from that file, for a warning.
         with suppress(KeystoreError):

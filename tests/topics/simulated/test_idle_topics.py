@@ -44,6 +44,8 @@ async def test_ever_new_topics_level_off_within_two_hours(mesh):
     before = entries_of(a) + entries_of(b)
     await a.call(use_new_topics, 80)
     growth = entries_of(a) + entries_of(b) - before
+    # The names of the last thousand closed agents are kept for error messages, whatever their topics.
+    del growth["AgentNames._former"]
     assert {name: count for name, count in growth.items() if count > 20} == {}
     assert [(each.count, each.missed) for each in subscribers] == [(230, 0)] * 2
 
