@@ -595,14 +595,13 @@ def _sender_of(letter: DeadLetter) -> str:
 
 
 def _letter_row(letter: DeadLetter) -> list[str]:
-    from zmesh.messaging.durable.locator import describe_address
+    from zmesh.frontend.dead_letters import receiver_of
 
-    receiver = describe_address(letter.to_agent, letter.message.target, letter.message.group)
     return [
         str(letter.letter),
         clock_time(letter.failed_ms),
         f"message {payload_text(letter.message_id.encode())}",
-        f"to {payload_text(receiver.encode())}",
+        f"to {payload_text(receiver_of(letter).encode())}",
         f"from {_sender_of(letter)}",
         f"{letter.payload_bytes:,} bytes",
         f"{letter.attempts} attempts",
@@ -673,7 +672,7 @@ def _waiting_reports(stored: StoredDeadLetters | None) -> list[Report]:
     reports = []
     for to, count in counts.items():
         receiver = backlogs.get(to, f"agent {to}")
-        line = f"{count:,} for {payload_text(receiver.encode())}"
+        line = f"{count:,} for {payload_text(receiver_of(letter).encode())}"
         if to in backlogs:
             line += f" (purge with --to {to})"
         reports.append(Report("waiting", [line], {"to_agent": to, "receiver": receiver, "messages": count}))

@@ -78,6 +78,10 @@ class LetterChanges(Struct, frozen=True):
     unreached: list[Unreached]
 
 
+def receiver_of(letter: DeadLetter) -> str:
+    return describe_address(letter.to_agent, letter.message.target, letter.message.group)
+
+
 def letter_row(network: AgentNetwork, node_id: str, letter: DeadLetter) -> LetterRow:
     return LetterRow(
         node_id=node_id,
@@ -88,7 +92,7 @@ def letter_row(network: AgentNetwork, node_id: str, letter: DeadLetter) -> Lette
         error=letter.error,
         sender=network.registry.agent_names.of(letter.from_agent),
         from_node=letter.from_node or node_id,
-        receiver=describe_address(letter.to_agent, letter.message.target, letter.message.group),
+        receiver=receiver_of(letter),
         topic=letter.message.group,
         payload_bytes=letter.payload_bytes,
         is_sealed=letter.message.is_sealed,
