@@ -672,7 +672,7 @@ def _waiting_reports(stored: StoredDeadLetters | None) -> list[Report]:
     reports = []
     for to, count in counts.items():
         receiver = backlogs.get(to, f"agent {to}")
-        line = f"{count:,} for {payload_text(receiver_of(letter).encode())}"
+        line = f"{count:,} for {payload_text(receiver.encode())}"
         if to in backlogs:
             line += f" (purge with --to {to})"
         reports.append(Report("waiting", [line], {"to_agent": to, "receiver": receiver, "messages": count}))
