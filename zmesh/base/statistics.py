@@ -235,9 +235,7 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # msgspec allows
     """Connections and handshakes that were refused because the peer is not a member, or is revoked."""
     audit_unsigned_s: int = 0
     """The age of this node's oldest entry in the audit log that no other node has signed."""
-    recent_losses: int = 0
-    """Messages lost in the last minute, by any cause but ``superseded`` and ``lagging_subscriber``."""
-    # The remaining fields are counters too, although they are not part of ``Counters``.
+    # The next four fields are counters too, although they are not part of ``Counters``.
     lost_superseded: int = 0
     """Messages for a latest-only subscriber that were replaced by newer messages."""
     lost_too_large: int = 0
@@ -246,6 +244,8 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # msgspec allows
     """Jobs that have returned on this node."""
     jobs_failed: int = 0
     """Jobs that have failed on this node, after all their retries."""
+    recent_losses: int = 0
+    """Messages lost in the last minute, by any cause but ``superseded`` and ``lagging_subscriber``."""
 
 
 # These counters of lost messages indicate a fault. Two are left out. A superseded message is dropped at its receiver's
