@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zmesh.client.areas.locks
+import zmesh.client.topics.burst
 import zmesh.state.api.locks
 from tests.client.apis import double
 from tests.patterns.interruptions import at_each_point
