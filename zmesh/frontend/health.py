@@ -15,16 +15,20 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh import AgentNetwork, Incident, IncidentKind, JobCounts, NetworkError, NodeActivity, NodeInfo, NodeStatus
+from zmesh import AgentNetwork, Incident, IncidentKind, NetworkError, NodeActivity, NodeInfo, NodeStatus
 from zmesh.base.agent_names import AgentNames, name_of
 from zmesh.base.model import show_count
 from zmesh.node.network import node_of
 from zmesh.security import Machine
+
+if TYPE_CHECKING:
+    # The doctor also runs without ``zmesh.functions``.
+    from zmesh import JobCounts
 
 UP: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 # A list of machines is cut to this many names.
