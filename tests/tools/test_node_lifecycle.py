@@ -377,7 +377,7 @@ def test_a_higher_level_hides_the_nodes_own_events(home: Path) -> None:
 def test_agents_that_join_are_shown_at_the_prompt(home: Path) -> None:
     write_app(home)
     with node_here(home, "--name", "alpha", "--agent", "app"), node_on_a_terminal(home, "--name", "beta") as terminal:
-        terminal.expect(r"INFO zmesh.node: agent \d+ \(.*whoami.*\) on alpha")
+        terminal.expect(r"INFO zmesh.node: function whoami on alpha was added")
 
 
 def test_a_log_has_no_join_string(home: Path) -> None:
