@@ -113,6 +113,7 @@ def every_machine_lists_a_registered_agent(desk, left, right):
             "metadata": {"at": "left"},
             "healthy": True,
             "weight": 1,
+            "name": "",
         }
     for machine in (desk, left, right):
         for agent_id in (1, 3):
