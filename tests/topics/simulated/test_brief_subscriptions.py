@@ -68,6 +68,18 @@ async def test_durable_event_reaches_a_new_subscription_without_delay(mesh):
         await b.call(events.__aexit__, None)
 
 
+@pytest.mark.parametrize("age_s", [0, 0.5, 1.0])
+@directed
+async def test_publisher_that_leaves_at_once_delivers_its_durable_event_to_a_new_subscription(mesh, age_s):
+    _, a, b = [await mesh.node(name) for name in ("hub", "a", "b")]
+    await asyncio.sleep(5)
+    events = await b.call(b.network.topic("orders", int).subscribe)
+    await asyncio.sleep(age_s)
+    await a.call(a.network.topic("orders", int).publish, 7, durable=True)
+    await a.leave()
+    assert (await b.call(events.receive, 5)).value == 7
+
+
 @pytest.mark.parametrize("reader", ["a", "b"])
 @directed
 async def test_reading_a_value_visits_no_other_topic(mesh, reader):
