@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import re
+from collections.abc import Iterator
 
 import pytest
 
+import zmesh
 from tests.gateway.support.gateways import gateway, new_token
 from tests.support.calls import counting_calls
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
@@ -137,3 +139,18 @@ async def test_requests_behind_an_open_stream_wait_unparsed_and_a_disconnect_end
                 await reader.readuntil(b"first")
         assert calls["RequestResponseCycle.__init__"] <= 1 + SLICE_BYTES // len(HEALTH)
         await until(lambda: ended, "the handler has ended")
+
+
+@in_loop
+async def test_http_1_0_client_gets_a_stream_without_chunks(tmp_path):
+    @zmesh.function
+    def count() -> Iterator[int]:
+        yield from range(3)
+
+    async with serving(tmp_path) as server:
+        await server.network.serve(count)
+        for path, expected in ((b"/v1/request/count", b"0\n1\n2\n"), (b"/v1/request/7", b"{}")):
+            answer = await server.answer_to(server.post(b"{}", path=path).replace(b"HTTP/1.1", b"HTTP/1.0"))
+            head, _, body = answer.partition(b"\r\n\r\n")
+            assert b"chunked" not in head
+            assert body == expected

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Any, Final
 
 import httptools
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 logger = logging.getLogger("zmesh.gateway")
@@ -14,6 +16,28 @@ logger = logging.getLogger("zmesh.gateway")
 MAX_HEADER_BYTES: Final = 64 * 1024
 # The parser gets this much at once, and reads all requests in it. That bounds the pipelined requests in memory.
 SLICE_BYTES: Final = 4096
+
+
+async def _run_without_chunks(
+    cycle: RequestResponseCycle, app: ASGIApp, scope: Scope, receive: Receive, send: Send
+) -> None:
+    """Answer an HTTP/1.0 client, which would take uvicorn's chunked encoding for a part of the body.
+
+    A response without a length ends when the connection closes, which it does after each HTTP/1.0 request.
+    """
+    has_length = False
+
+    async def send_without_chunks(message: Message) -> None:
+        nonlocal has_length
+        if message["type"] == "http.response.start":
+            has_length = any(name.lower() == b"content-length" for name, _ in message.get("headers", ()))
+            if not has_length:
+                cycle.chunked_encoding = False
+        elif not has_length:
+            cycle.expected_content_length = len(message.get("body", b""))
+        await send(message)
+
+    await app(scope, receive, send_without_chunks)
 
 
 class BoundedHttp(HttpToolsProtocol):
@@ -119,6 +143,8 @@ class BoundedHttp(HttpToolsProtocol):
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
         self.answering = cycle
+        if cycle.scope["http_version"] == "1.0":
+            app = partial(_run_without_chunks, cycle, app)
         super()._start_asgi_task(cycle, app)
 
     def on_response_complete(self) -> None:
