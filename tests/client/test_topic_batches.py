@@ -217,6 +217,17 @@ def test_events_that_wait_at_a_node_that_is_lost_go_to_the_next(api, node, gate,
 
 
 @attached
+def test_flush_of_a_topic_outside_the_burst_sends_the_events_of_the_others(api, gate, reader):
+    with gate.one_batch(api.topic("level", int)):
+        for number in range(2):
+            api.topic("level", int).publish(number, retain=True)
+    api.topic("level", int).publish(2, retain=True)
+    api.topic("other", int).flush()
+    with reader.topic("level", int).subscribe(last_values=True) as events:
+        assert values(events, 1) == [2]
+
+
+@attached
 def test_subscription_does_not_overtake_the_retained_values_of_a_burst(api, gate):
     with gate.one_batch(api.topic("level", int)):
         api.topic("level", int).publish(1, retain=True)
