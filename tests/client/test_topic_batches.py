@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from contextlib import ExitStack, aclosing, contextmanager
 
@@ -176,11 +177,13 @@ def test_burst_with_many_waiting_requests_leaves_further_events_to_a_new_one(
             alarms.publish(number)
             gate.is_open = True
             assert values(events, 1) == [number]
-        node.until(lambda: not api._bursts.running[0].is_open, "the burst has closed")
-        for number in range(3):
+        # The burst's thread closes it as soon as it has seen the last request wait.
+        for number in itertools.count():
             alarms.publish(number)
-        assert values(events, 3) == [0, 1, 2]
-    assert count_bursts() == 2
+            assert values(events, 1) == [number]
+            if count_bursts() == 2:
+                break
+            assert number < 1000, "the burst has not closed"
     for number, rows in reversed(list(enumerate(stalled))):
         assert values(rows, 2) == [-1, number]
 

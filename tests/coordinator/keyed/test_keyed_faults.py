@@ -217,7 +217,7 @@ async def test_a_factory_that_fails_is_reported_and_its_tasks_outlast_the_first_
 
     hub = await hub_of(mesh)
     agents = await hub.call(hub.coordinator.keyed, "room", Fussy)
-    with pytest.raises(zmesh.HandlerFailed, match="the handler of room 'key' raised CancelledError"):
+    with pytest.raises(zmesh.HandlerFailed, match=r"^room 'key' raised CancelledError"):
         await ask(hub, agents)
     assert "room 'key' raised CancelledError in the factory" in hub.incidents("keyed_failed")[0]
     await ask(hub, agents, timeout_s=0.5)

@@ -150,9 +150,9 @@ def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Pa
     assert lines_of(guest, "request", on_hub, "hello") == ["hello"]
     run_via_node("state", "put", "rooms.hall", "dark", home=guest)
     assert lines_of(hub, "policy", "observe") == [
+        "would be refused 2 x  phone read rooms.hall",  # the command checks the key's kind, and says what it replaces
         "would be refused 1 x  phone ask echo",
         "would be refused 1 x  phone offer echo",
-        "would be refused 1 x  phone read rooms.hall",  # the command says what the value replaces
         "would be refused 1 x  phone write rooms.hall",
     ]
     lines_of(hub, "policy", "remove")
