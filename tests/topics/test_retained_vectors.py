@@ -12,7 +12,7 @@ from zmesh.topics.retained.messages import decode_message, encode
 
 def test_messages_are_read_and_written_as_specified():
     vectors = accepted("05-broadcast", of="retained service")
-    assert len(vectors) == 4
+    assert len(vectors) == 5
     for data, meaning in vectors.values():
         assert msgpack.packb(meaning) == data == encode(decode_message(data))
     (value,) = decode_message(vectors["retained-write"][0]).values
