@@ -202,8 +202,21 @@ class Reviver:
             is_any_waiting = self._revive_needed()
         for name, run in self._runs.items():
             self._steer(run, absent.get(name), must_make_room=is_any_waiting)
-        self._problems.update(self._clock(), absent, self.is_reserved)
+        self._problems.update(self._clock(), absent, self._undeliverable())
         self._listing.set_stopped(self._current_summaries())
+
+    def _undeliverable(self) -> dict[str, JournalSummary]:
+        """The stopped nodes' messages that no revival can deliver. A backlog for a slow receiver is not among them."""
+        found = {}
+        for name, sibling in self._siblings.absent.items():
+            if sibling.summary is None or self.is_reserved(name):
+                continue
+            if sibling.directory.use is NameUse.RUNNING:
+                # The node's program holds the journal although the mesh does not list it, so it may be suspended.
+                found[name] = sibling.summary
+            else:
+                found[name] = self._durable.undeliverable(name, sibling.summary)
+        return found
 
     def _current_summaries(self) -> dict[str, JournalSummary]:
         """The stopped nodes' journals with work items. A node that another one revives is left to that one."""

@@ -284,6 +284,27 @@ async def test_backlog_of_a_script_that_has_ended_is_a_problem_that_suggests_a_s
     assert "start an agent with the capability 'embeding'; did you mean 'embedding'?" in problem.reason
 
 
+@directed
+async def test_backlog_of_a_script_that_has_ended_is_a_problem_only_while_it_has_no_worker(mesh):
+    machine = SimulatedMachine(mesh, "desk")
+    node = await DirectedNode(mesh, "").start_on(machine)
+    started = []
+    await node.agent(2, ["embed"], handler=recorder(started, 1.0))
+
+    async def script(place):
+        async with place.network as network:
+            for number in range(60):
+                await network.send(EMBED, b"%d" % number, durable=True)
+
+    await machine.start(script)
+    await mesh.until(lambda: len(started) > 25 or node.network.problems(), 40)
+    assert node.network.problems() == []
+
+    await node.call(node.network.unregister_agent, 2)
+    await mesh.until(node.network.problems, 60)
+    assert any("start an agent with the capability 'embed'" in each.reason for each in node.network.problems())
+
+
 # -- maintenance -------------------------------------------------------------------------------------------------------
 
 

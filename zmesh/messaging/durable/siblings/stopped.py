@@ -75,6 +75,12 @@ class StoppedSiblings:
             return True
         return any(self._can_pass_on(node_id, span) for span in summary.inbox)
 
+    def undeliverable(self, node_id: str, summary: JournalSummary) -> JournalSummary:
+        """Return the summary without the messages that a revival of the node can pass on."""
+        outbox = [span for span in summary.outbox if not self._can_send(span)]
+        inbox = [span for span in summary.inbox if not self._can_pass_on(node_id, span)]
+        return summary._replace(outbox=outbox, inbox=inbox)
+
     def _can_send(self, span: StoredSpan) -> bool:
         if span.to_agent == HELD:
             return not self._locator.is_cut_off()
