@@ -7,6 +7,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 
 import pytest
+from msgspec import msgpack
 
 import zmesh
 from tests.gateway.support.gateways import gateway
@@ -18,8 +19,9 @@ from zmesh.base.process.tasks import MAX_QUERIED
 from zmesh.gateway import metrics
 from zmesh.gateway.scraped_health import ScrapedHealth
 from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.messaging.protocol.control_codec import AskActivity
+from zmesh.messaging.protocol.control_codec import AskActivity, AskDeadLetters
 from zmesh.messaging.routes.router import UNTRIED_S
+from zmesh.node.files.dead_letters import DeadLettersPart, JournalResult
 from zmesh.tools.commands import doctor
 
 WORK = zmesh.Capability("work")
@@ -127,6 +129,52 @@ async def test_node_that_does_not_answer_is_never_healthy(mesh):
     assert [each.cause for each in await a.call(doctor.check_problems, a.network) if not each.is_well] == [
         "no response"
     ]
+
+
+async def states_until(network, seen, is_done):
+    """Keep a dashboard open, and add each snapshot's verdict to ``seen``."""
+    async with aclosing(MeshSampler(network).views()) as views:
+        async for view in views:
+            seen.append(view.health.state)
+            if is_done():
+                return
+
+
+@pytest.mark.parametrize("has_been_counted", [False, True])
+@directed
+async def test_script_that_ends_before_it_has_answered_leaves_the_mesh_healthy(mesh, has_been_counted):
+    a = await mesh.node("a")
+    seen = []
+    watching = asyncio.ensure_future(a.call(states_until, a.network, seen, lambda: len(seen) > 20))
+    await mesh.until(lambda: seen, 5)
+    script = await mesh.node("a/script")
+    if has_been_counted:
+        await mesh.until(lambda: len(seen) > 6, 10)
+
+    def refuse(reply_to, request):
+        result = JournalResult("a/script", detail="the journal is closed")
+        reply_to.append_control(DeadLettersPart(request.request_id, [msgpack.encode([result])], is_last=True))
+        refusals.append(request)
+
+    refusals = []
+    node_of(script.network).plane.dispatcher.register_control(AskDeadLetters, refuse)
+    await mesh.until(lambda: refusals, 10)
+    await asyncio.sleep(0.5)
+    await script.leave()
+    await watching
+    assert set(seen) == {"healthy"}
+
+
+@directed
+async def test_node_that_joins_and_never_answers_does_not_stay_healthy(mesh):
+    a = await mesh.node("a")
+    seen = []
+    watching = asyncio.ensure_future(a.call(states_until, a.network, seen, lambda: seen[-1] != "healthy"))
+    await mesh.until(lambda: seen, 5)
+    b = await mesh.node("b")
+    node_of(b.network).plane.dispatcher.register_control(AskDeadLetters, lambda *_: None)
+    await asyncio.wait_for(watching, 12)
+    assert seen[-1] == "unknown"
 
 
 @zmesh.function(durable=True)

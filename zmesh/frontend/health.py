@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
@@ -94,8 +94,12 @@ def assess(
     reports: Mapping[str, NodeReport],
     jobs: Sequence[JobCounts] | None,
     offline: Sequence[str],
+    newcomers: Collection[str] = (),
 ) -> MeshHealth:
-    """Apply all rules. ``jobs`` is None if they could not be counted, and ``offline`` has the ``offline_machines``."""
+    """Apply all rules. ``jobs`` is None if they could not be counted, and ``offline`` has the ``offline_machines``.
+
+    The ``newcomers`` have only just joined, so their reports may still be incomplete.
+    """
     nodes = [node for node in network.registry.nodes() if not node.is_client]
     status = network.coordinator.status()
     missing = missing_nodes(nodes, {node.node_id for node in status.missing})
@@ -114,7 +118,7 @@ def assess(
 
     unchecked = [*offline_concerns(offline)]
     for node in nodes:
-        if node.status is not NodeStatus.DISCONNECTED and node not in missing:
+        if node.status is not NodeStatus.DISCONNECTED and node not in missing and node.node_id not in newcomers:
             unchecked += unchecked_parts(node.node_id, reports.get(node.node_id, NodeReport()))
     if jobs is None:
         unchecked.append(Concern(kind=ConcernKind.JOBS_NOT_CHECKED, text="the jobs were not checked"))

@@ -61,6 +61,8 @@ RECENT_S: Final = 5.0
 MIN_GAP_S: Final = 0.25
 # The dead letters of a node are counted at most this often, because that reads from its disk.
 COUNT_INTERVAL_S: Final = 2.0
+# A node that joins while a page is open has this long to be checked. A short script may end before it has answered.
+NEWCOMER_S: Final = 3.0
 # The texts of these concerns say no more than the list of nodes, and a number.
 PUBLIC_KINDS: Final = (
     ConcernKind.NODE_MISSING,
@@ -233,6 +235,8 @@ class MeshSampler:
         self._asked_at: dict[str, float] = {}
         # Maps each node that has not answered the last request to the time of its first unanswered one.
         self._silent_since: dict[str, float] = {}
+        # When each node was first listed, or None before the first sample since a dashboard was opened.
+        self._listed_at: dict[str, float] | None = None
 
         # The task that builds the latest snapshot, which all dashboards share, and when it began.
         self._sampling: asyncio.Task[LiveMesh] | None = None
@@ -270,6 +274,7 @@ class MeshSampler:
                 self._sampling.cancel()
                 self._sampling = None
                 self._silent_since.clear()
+                self._listed_at = None
             if not self._watchers and self._counting is not None:
                 self._counting.cancel()
                 self._counting = None
@@ -314,7 +319,7 @@ class MeshSampler:
             mesh=info.mesh,
             version=__version__,
             status=network.coordinator.status(),
-            health=assess(network, reports, jobs, offline),
+            health=assess(network, reports, jobs, offline, self._newcomers()),
             nodes=[self._node(node, sample_pairs.get(node.node_id)) for node in nodes],
             agents=self._agents(agents[:MAX_AGENTS], sample_pairs),
             agent_count=len(agents),
@@ -324,6 +329,16 @@ class MeshSampler:
             round_s=polls_per_round * INTERVAL_S,
             offline_machines=offline,
         )
+
+    def _newcomers(self) -> set[str]:
+        """The nodes that have joined within ``NEWCOMER_S``, which includes those that have joined during this poll."""
+        now = _now()
+        nodes = self._network.registry.nodes()
+        present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
+        if self._listed_at is None:
+            self._listed_at = dict.fromkeys(present, -inf)
+        self._listed_at = {name: self._listed_at.get(name, now) for name in present}
+        return {name for name, listed_at in self._listed_at.items() if now - listed_at < NEWCOMER_S}
 
     def _next_to_poll(self, present: list[str]) -> list[str]:
         """Choose the nodes to ask now: this node, and those that were asked longest ago.
@@ -405,7 +420,9 @@ class MeshSampler:
     async def _count_letters(self, node_id: str) -> None:
         try:
             by_node = await count_dead_letters(self._network, node_id, UNANSWERED_S)
-            self._letters[node_id] = _LetterCount(_now(), by_node)
+            # A node that is shutting down cannot count, so the previous count is used until it is too old.
+            if by_node is not None or node_id not in self._letters:
+                self._letters[node_id] = _LetterCount(_now(), by_node)
         finally:
             self._counting_letters.pop(node_id, None)
 
