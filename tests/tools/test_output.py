@@ -36,7 +36,7 @@ from zmesh import (
     __version__,
 )
 from zmesh.base.agent_names import AgentNames
-from zmesh.base.model import clean, payload_fields
+from zmesh.base.model import ECHO, clean, derived_agent_id, payload_fields
 from zmesh.tools.commands.members import agent_row, node_row
 from zmesh.tools.framework.console import ExitCode, Report, exit_code_of, run_program
 from zmesh.tools.framework.output import (
@@ -66,6 +66,11 @@ def node(*, address: str = "10.0.0.6", is_self: bool = False, status: NodeStatus
 
 def row_of(node):
     return node_row(node, AgentNames())
+
+
+def test_members_names_the_built_in_agent() -> None:
+    listed = msgspec.structs.replace(node(), agents=(7, derived_agent_id(node().node_id, ECHO)))
+    assert row_of(listed)[-1] == "7, built-in echo"
 
 
 def test_an_agent_that_is_busy_or_fails_shows_it() -> None:

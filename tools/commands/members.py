@@ -18,7 +18,17 @@ from msgspec.structs import replace
 
 from zmesh.base.agent_names import AgentNames
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, caller_ids, clean, is_builtin, now_ms
+from zmesh.base.model import (
+    AgentNode,
+    Capability,
+    NodeInfo,
+    NodeStatus,
+    caller_ids,
+    clean,
+    is_builtin,
+    is_builtin_echo,
+    now_ms,
+)
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import LIVE_STATUSES, CommandContext, is_unheard, table_reports
@@ -148,9 +158,15 @@ def node_row(node: NodeInfo, names: AgentNames, *, is_cut_off: bool = False) -> 
     """The columns of ``members``."""
     # The agent that only sends the program's calls is left out.
     listed = [each for each in node.agents if each not in caller_ids(node.node_id)]
-    agents = ", ".join(names.of(each) if names.is_named(each) else str(each) for each in listed)
+    agents = ", ".join(_agent_label(each, node.node_id, names) for each in listed)
     status = _node_status(node, is_cut_off=is_cut_off)
     return [node.node_id, status, _route(node), clean(node.program) or "-", agents or "no agents"]
+
+
+def _agent_label(agent_id: int, node_id: str, names: AgentNames) -> str:
+    if names.is_named(agent_id):
+        return names.of(agent_id)
+    return "built-in echo" if is_builtin_echo(agent_id, node_id) else str(agent_id)
 
 
 def _node_status(node: NodeInfo, *, is_cut_off: bool) -> str:
