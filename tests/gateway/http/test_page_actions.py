@@ -142,6 +142,32 @@ def test_signing_out_forgets_everything_in_all_tabs(desk, page):
         expect_no_traces(tab)
 
 
+def test_keys_and_topics_that_a_token_may_not_see_are_not_said_to_be_absent(desk, page):
+    page.get_by_role("button", name="Sign out").click()
+    expect_signed_out(page)
+    sign_in(page, new_token(desk.network, "visitor", may=["ask ring"]))
+    open_view(page, "State")
+    expect(page.locator("#state-list")).to_contain_text("no such keys that this token may read")
+    page.goto(f"{desk.url}#/topics/door")
+    for table in ("#topic-publishers", "#topic-subscribers"):
+        expect(page.locator(table)).to_contain_text("None that this token may see")
+
+
+def test_page_sends_no_request_while_it_signs_out(page):
+    open_view(page, "Audit log")
+    # The gateway would record a request without a token as refused. The timer stands for a poll that is due.
+    requests = page.evaluate("""() => {
+        const requests = [];
+        window.fetch = (path) => new Promise(() => requests.push(path));
+        window.setTimeout = (poll) => poll();
+        document.getElementById("leave").click();
+        window.dispatchEvent(new Event("refreshview"));
+        return requests;
+    }""")
+    assert requests == []
+    expect_signed_out(page)
+
+
 def test_link_with_another_token_forgets_what_was_typed(desk, page):
     leave_traces(page, "third secret")
     open_view(page, "Overview")

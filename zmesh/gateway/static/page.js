@@ -143,7 +143,7 @@ function restartPolling(delayMs = 0) {
 async function poll() {
   const timer = pollTimer;
   const view = VIEWS[viewId()];
-  if (!mesh || document.hidden || !view.load) return;
+  if (!mesh || !currentToken() || document.hidden || !view.load) return;
   const began = performance.now();
   const error = await view.load(route, mesh).catch((thrown) => thrown);
   if (timer !== pollTimer) return;

@@ -23,7 +23,8 @@ export const stateList = {
     const { rows, key_count: keyCount } = await readRows($("prefix").value, strong, MAX_ROWS);
     this.pollMs = Math.max(MIN_POLL_MS, REST_FACTOR * (performance.now() - began));
     const keyOf = (row) => `${row.kind} ${Boolean(row.digest)} ${row.key}`;
-    fill($("state-list"), rows.map((row) => ({ ...row, strong })), keyOf, COLUMNS, "There are no such keys.");
+    const none = "There are no such keys that this token may read.";
+    fill($("state-list"), rows.map((row) => ({ ...row, strong })), keyOf, COLUMNS, none);
     const note = `Showing the first ${MAX_ROWS} of ${plural(keyCount, "key")}: type a prefix to find others.`;
     writeOrHide($("state-note"), keyCount > MAX_ROWS ? note : "");
   },

@@ -146,8 +146,11 @@ export class TopicPage {
       text((each) => `${each.mode} ${each.queue}`),
       badge((each) => (each.is_slow ? ["troubled", `${amount(each.waiting)}, slow`] : [null, amount(each.waiting)])),
     ];
-    fill($("topic-publishers"), publishers.slice(0, MAX_ROWS), byIndex, publisherColumns, "No running node has published here.");
-    fill($("topic-subscribers"), [...subscribers.values()].slice(0, MAX_ROWS), byIndex, subscriberColumns, "None.");
+    // The gateway lists neither an unused topic nor one that the token may not subscribe to.
+    const unlisted = topics.length ? "" : "None that this token may see.";
+    const noPublisher = unlisted || "No running node has published here.";
+    fill($("topic-publishers"), publishers.slice(0, MAX_ROWS), byIndex, publisherColumns, noPublisher);
+    fill($("topic-subscribers"), [...subscribers.values()].slice(0, MAX_ROWS), byIndex, subscriberColumns, unlisted || "None.");
     const isCut = Math.max(publishers.length, subscribers.size) > MAX_ROWS;
     const cut = `Showing up to ${MAX_ROWS} of ${plural(publishers.length, "publisher")} and ${plural(subscribers.size, "subscriber")}.`;
     writeOrHide($("member-note"), `${isCut ? cut : ""} ${unreachedNote(unreached)}`.trim());
