@@ -133,15 +133,20 @@ class AbsentAgentReporter:
 
     def _report_absent(self, waiting: dict[int, WaitingSample], absent_in_inbox: Container[int]) -> None:
         """End the problems that are solved, and begin or update the others."""
-        sources = {agent: _source(agent, spans[0]) for agent, (spans, _) in waiting.items()}
-        open_sources = dict.fromkeys(sources.values())
+        agents_by_source: dict[str, list[int]] = {}
+        for agent, (spans, _) in waiting.items():
+            agents_by_source.setdefault(_source(agent, spans[0]), []).append(agent)
         for source in self._open_sources:
-            if source not in open_sources:
+            if source not in agents_by_source:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
-        self._open_sources = list(open_sources)
-        for agent, (spans, count) in waiting.items():
-            reason = self._explain(agent, spans, count, is_in_inbox=agent in absent_in_inbox)
-            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
+        self._open_sources = list(agents_by_source)
+        for source, agents in agents_by_source.items():
+            # A queue group's backlog shares its source with the members, and only a member can show the cause.
+            agent = next(filter(self._locator.is_in_maintenance, agents), agents[-1])
+            spans, _ = waiting[agent]
+            total = sum(count for _, count in (waiting[each] for each in agents))
+            reason = self._explain(agent, spans, total, is_in_inbox=agent in absent_in_inbox)
+            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=source, reason=reason)
 
     def _explain(self, agent: int, spans: list[StoredSpan], count: int, *, is_in_inbox: bool) -> str:
         """Say what waits, and why. An agent that is only cut off must not be started a second time."""
