@@ -182,7 +182,8 @@ def test_an_agent_that_fails_is_a_problem_with_its_last_error_as_text(served: Se
     expect(page.locator("#problems")).not_to_contain_text("ValueError")
     for _ in range(100):  # the other tests share this node
         ask("work")
-    expect(page.locator("#problems")).to_be_hidden()
+    # A node that another test has killed may still be listed.
+    expect(page.locator("#problems")).not_to_contain_text("agent failing")
 
 
 def test_a_keyboard_is_enough(served: Served, window: Page) -> None:
