@@ -104,7 +104,7 @@ WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alert
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 WITHOUT_TOKEN |= {"/job.js", "/job-output.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js", "/topics.js"}
 WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js", "/session.js", "/actions.js"}
-WITHOUT_TOKEN |= {"/dead-letters.js", "/state.js"}
+WITHOUT_TOKEN |= {"/dead-letters.js", "/state.js", "/status.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),

@@ -604,7 +604,7 @@ def _letter_row(letter: DeadLetter) -> list[str]:
         f"to {payload_text(receiver_of(letter).encode())}",
         f"from {_sender_of(letter)}",
         f"{letter.payload_bytes:,} bytes",
-        f"{letter.attempts} attempts",
+        show_count(letter.attempts, "attempt"),
         payload_text(letter.error.encode()),
     ]
 
