@@ -41,7 +41,7 @@ RESIDUES = {
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
         " IdleTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys AbsentSubscribers._topics"
-        " MovedMessages._skipped"
+        " MovedMessages._skipped AgentNames._former"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
