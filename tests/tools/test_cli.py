@@ -190,7 +190,7 @@ def test_members_and_agents_are_listed(node: NodeHere, tmp_path: Path) -> None:
         assert {agent["node_id"] for agent in agents} == {"desk", "second"}
         text = run_here("zmesh", "members", home=tmp_path).stdout.decode()
         assert [line.split()[0] for line in text.splitlines()] == ["desk", "second"]
-        assert [line.split()[-2] for line in text.splitlines()] == [program_name()] * 2
+        assert [line.split()[-3:] for line in text.splitlines()] == [[program_name(), "built-in", "echo"]] * 2
 
 
 @pytest.mark.slow
