@@ -168,7 +168,8 @@ class Side:
         return self.gateway.rust_cpu_s() if hasattr(self, "gateway") else 0.0
 
     async def start_profile(self) -> None:
-        self._profile = cProfile.Profile(time.thread_time_ns, 1e-9)
+        # cProfile sees the calls of all threads, so it needs a clock that they share.
+        self._profile = cProfile.Profile(time.process_time_ns, 1e-9)
         self._profile.enable()
 
     async def save_profile(self, prefix: str) -> None:
