@@ -89,11 +89,12 @@ class Side:
         return str(self.mesh.invite(machines=MACHINES - 1))
 
     async def converge(self) -> None:
-        """Wait until all machines vote. Fails if they could use anything but TCP."""
+        """Wait until all machines vote. Fails if there are further nodes, or they could use anything but TCP."""
         async with asyncio.timeout(START_S):
             await self.mesh.state.strong(self.mesh.node_id).put(b"")
             while len((await self.mesh.state.strong_status()).voters) < MACHINES:  # noqa: ASYNC110 - no event to await
                 await asyncio.sleep(RETRY_S)
+        assert len(self.mesh.registry.nodes()) == MACHINES
         assert {node.connection for node in self.mesh.registry.nodes()} <= {"", "tcp"}
 
     async def connect_to_nats(self) -> None:
@@ -187,6 +188,7 @@ def node(channel: Channel, job: Job) -> None:
     """Run ``zmesh-node`` as a machine of its own. The first one serves the gateway."""
     from zmesh.tools.start import zmesh_node
     from zmesh.transport.connections import NodeTransports
+    from zmesh.transport.zeromq import BLOCK_STEP
 
     @zmesh.lifespan
     async def lifespan(network: zmesh.AgentNetwork) -> AsyncIterator[None]:
@@ -196,7 +198,9 @@ def node(channel: Channel, job: Job) -> None:
         yield
 
     globals()["lifespan"] = lifespan
-    sys.argv[1:] = ["--name", f"machine-{job.number}", "--listen", f"tcp://{separate_machines()}:0"]
+    # With a fixed port, the node runs its Raft replica itself. The CPU time of a separate store node would not count.
+    port = int(job.address) + BLOCK_STEP * (1 + job.number)
+    sys.argv[1:] = ["--name", f"machine-{job.number}", "--listen", f"tcp://{separate_machines()}:{port}"]
     sys.argv += ["--agent", f"{__name__}:lifespan", "--log-level", "error"]
     if job.number == 0:
         sys.argv += ["--http", f"127.0.0.1:{job.address}", "--zmq", str(int(job.address) + 1)]

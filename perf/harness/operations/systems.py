@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from collections.abc import Sequence
@@ -24,6 +25,8 @@ RUN_LIMIT_S: Final = 1.0
 QUIET_S: Final = 0.05
 QUIET_CPU_S: Final = 0.004
 MAX_QUIET_WAITS: Final = 60
+# Each mesh has its own ports in the survey's network namespace. They are below those of outgoing connections.
+_first_ports = itertools.count(10_000, 100)
 
 
 class System:
@@ -84,7 +87,7 @@ def _has_work(pid: int) -> bool:
 
 def start_zmesh(stack: ExitStack, checkout: Path, loop: str) -> System:
     group = stack.enter_context(Group(ends_by_kill=True))
-    port = str(free_port(2))
+    port = str(next(_first_ports))
 
     def launch(role: str, pattern: str, machine: int, *variables: str) -> Process:
         home = str(group.home / str(machine))
