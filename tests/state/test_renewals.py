@@ -16,7 +16,7 @@ from zmesh.state.strong.client.requests import GroupRequests
 pytestmark = pytest.mark.computes
 
 
-async def renew_for_15_s(latency_s, name="the lock"):
+async def renew_for_15_s(latency_s, name="the lock", *, is_queued=False):
     """Hold a lease of 12 s. Returns the times of its renewals and of its loss, and the measured latency."""
     clock = asyncio.get_running_loop().time
     began = clock()
@@ -29,7 +29,9 @@ async def renew_for_15_s(latency_s, name="the lock"):
         return leases
 
     held = HeldLeases(clock, renew, None, IncidentLog(lambda _incident: None))
-    held.hold(HeldLease(1, 12.0, began), lambda: lost.append(clock() - began))
+    lease = HeldLease(1, 12.0, began)
+    lease.is_queued = is_queued
+    held.hold(lease, lambda: lost.append(clock() - began))
     if name:
         held.name(1, name)
     await asyncio.sleep(15.0)
@@ -53,6 +55,14 @@ async def test_unanswered_renewals_overlap_and_only_a_candidate_waits_beyond_its
     sent, lost, _ = await renew_for_15_s(100.0, name)
     assert sent[:3] == pytest.approx([4, 7, 10], abs=0.25)
     assert lost == pytest.approx([lost_at], abs=0.1)
+
+
+@pytest.mark.parametrize(("is_queued", "times"), [(False, [4, 7, 10, 13]), (True, [4, 7, 12])])
+@directed
+async def test_renewals_of_a_waiter_stop_overlapping_once_the_store_is_known_to_be_slow(mesh, is_queued, times):
+    sent, lost, _ = await renew_for_15_s(5.0, "", is_queued=is_queued)
+    assert sent == pytest.approx(times, abs=0.25)
+    assert lost == []
 
 
 @directed

@@ -138,6 +138,26 @@ async def test_with_slow_timings_ticks_grow_while_the_loop_lags(
     timers.close()
 
 
+@pytest.mark.parametrize(("lags_s", "slowdown"), [([5], 1), ([0.2, 0.2], 1), ([1, 1], 4), ([3, 0.5], 2), ([9, 9], 10)])
+@simulated
+async def test_repeated_lag_is_an_overload_until_the_loop_has_caught_up(
+    mesh: SimulatedMesh, lags_s: list[float], slowdown: float
+) -> None:
+    loop = asyncio.get_running_loop()
+    blocked_s = 0.0
+    timers = Timers(loop, lambda: loop.time() + blocked_s, lambda name, error: None)
+    calls = asyncio.Queue[float]()
+    timers.add(lambda now: calls.put_nowait(now) or now)
+    timers.start()
+    for lag_s in lags_s:
+        blocked_s += lag_s
+        await calls.get()
+    assert timers.slowdown == pytest.approx(slowdown, abs=0.05)
+    await asyncio.sleep(20)
+    assert timers.slowdown == 1
+    timers.close()
+
+
 @simulated
 async def test_an_event_wakes_its_group_at_once_and_other_checks_at_the_next_idle_check(mesh: SimulatedMesh) -> None:
     loop = asyncio.get_running_loop()

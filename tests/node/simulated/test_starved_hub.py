@@ -78,3 +78,25 @@ async def test_overloaded_node_waits_longer_for_an_election(mesh, slowdown, give
         await asyncio.sleep(2)
     (outcome,) = await asyncio.gather(patient, return_exceptions=True)
     assert isinstance(outcome, zmesh.MinorityPartition) is gives_up
+
+
+@pytest.mark.parametrize("frame_cost_s", [0.008, 0.01])
+@directed_for_long
+async def test_default_timeouts_of_idle_robots_allow_for_starved_voters(mesh, frame_cost_s):
+    voters = [await mesh.node(f"voter-{number}", timings=TIMINGS) for number in range(3)]
+    await voters[0].call(voters[0].network.state.strong("key").put, b"")
+    robots = [await mesh.node(f"robot-{number}", timings=TIMINGS, voter=False) for number in range(2 * ROBOTS)]
+    await asyncio.sleep(10)
+    assert len((await status_at(voters[0])).voters) == 3
+    for voter in voters:
+        voter.host.message_cost_s = frame_cost_s
+
+    async def write_and_read(robot):
+        key = robot.network.state.strong(f"of/{robot.name}", int)
+        for number in range(3):
+            await key.put(number)
+        return await key.get()
+
+    assert await asyncio.gather(*(robot.call(write_and_read, robot) for robot in robots)) == [2] * len(robots)
+    for voter in voters:
+        voter.host.message_cost_s = 0.0

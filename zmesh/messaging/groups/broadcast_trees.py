@@ -500,7 +500,7 @@ class BroadcastTrees:
 
     def _reconcile_neighbours(self, now: float) -> None:
         """Add and remove neighbours until they are those that the overlay has chosen."""
-        changes = self._overlay.reconcile(now)
+        changes = self._overlay.reconcile(now, self._runtime.timers.slowdown)
         for node_id in changes.leave:
             self._neighbours[node_id].send_leave()
         for node_id in changes.drop:
@@ -533,7 +533,7 @@ class BroadcastTrees:
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
         """Drop the neighbour if it is unreachable. Pause sending if it is too slow, and resume when it recovers."""
         # ``try_s`` is the overlay's current timeout for reaching a neighbour.
-        if neighbour.is_closed or neighbour.measure_outage_s(now) > self._overlay.try_s:
+        if neighbour.is_closed or neighbour.measure_outage_s(now) > self._overlay.try_s * self._runtime.timers.slowdown:
             self._give_up(now, node_id)
         elif neighbour.is_lagging(now):
             self._pause_neighbour(node_id, neighbour)

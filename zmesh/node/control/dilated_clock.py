@@ -12,6 +12,7 @@ from math import inf
 from typing import Final, Literal, TypeVar
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.timers import LATE_S, MAX_SLOWDOWN
 
 # -- limits of ``DilatedClock`` ----------------------------------------------------------------------------------------
 
@@ -20,8 +21,6 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 TOLERATED_LATENCY_S: Final = 0.01
 # The CPUs count as contended from this fraction of the tolerated latency. Below it, they do not explain late timers.
 CONTENDED_SHARE: Final = 0.1
-# The slowdown is limited, so that an overloaded node still detects failures.
-MAX_SLOWDOWN: Final = 10.0
 # The latency is sampled at most once per interval.
 SAMPLE_INTERVAL_S: Final = 0.5
 # The average latency follows higher samples with this half-life.
@@ -42,9 +41,7 @@ AFTERMATH_S: Final = 15.0
 
 # -- limits of ``Lateness`` --------------------------------------------------------------------------------------------
 
-# A longer delay than this counts as late. It is half of the shortest timeout that makes a path suspect.
-LATE_S: Final = 0.25
-# The thread counts as on time again after this long without such a delay.
+# The thread counts as on time again after this long without a delay of more than ``LATE_S``.
 CALM_S: Final = 5.0
 # A step is deferred for at most this long, so that a node that is always late still gets the relay that it needs.
 DEFER_S: Final = 30.0

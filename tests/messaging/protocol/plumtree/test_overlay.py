@@ -55,6 +55,13 @@ def test_rings_that_have_changed_equal_new_ones(steps: list[tuple[bool, str]]) -
         assert [walk[::-1] for walk in walks[0::2]] == walks[1::2], "one way and the other"
 
 
+def test_an_overloaded_node_waits_longer_before_it_greets_further_members() -> None:
+    overlay = Overlay("n0", Rings(NAMES))
+    assert overlay.reconcile(0.0, slowdown=8.0).greet
+    assert overlay.reconcile(7 * TRY_S) == NeighbourChanges()
+    assert overlay.reconcile(8 * TRY_S).greet
+
+
 def test_a_member_that_does_not_answer_is_skipped_after_half_a_second_and_tried_again_after_five() -> None:
     overlay = Overlay("n0", Rings(NAMES[:3]))
     first = overlay.reconcile(0.0).greet

@@ -186,6 +186,16 @@ def test_a_slow_home_gets_one_digest_per_minute() -> None:
     assert count_waiting(mesh, "a")["Digest"] == 2
 
 
+@pytest.mark.parametrize(("slowdown", "interval_s"), [(1, 2), (5, 10)])
+def test_an_overloaded_node_compares_its_copies_less_often(slowdown: float, interval_s: float) -> None:
+    mesh = written_by(0)
+    follow(mesh, None)
+    mesh.settle()
+    machine = mesh.machines["robot"]
+    machine.handle_timeout(100.0, slowdown)
+    assert machine.next_deadline() == 100.0 + interval_s
+
+
 def test_a_late_page_is_neither_requested_again_nor_dropped() -> None:
     mesh = written_by(10)
     shard = follow(mesh, None)

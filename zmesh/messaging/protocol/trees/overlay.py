@@ -173,17 +173,17 @@ class Overlay:
 
     # -- choosing neighbours -------------------------------------------------------------------------------------------
 
-    def reconcile(self, now: float) -> NeighbourChanges:
-        """Walk the rings, and return the necessary changes."""
+    def reconcile(self, now: float, slowdown: float = 1.0) -> NeighbourChanges:
+        """Walk the rings, and return the necessary changes. An overloaded node's ``slowdown`` stretches new tries."""
         self._reconcile_at = None
         changes = NeighbourChanges()
         wanted: set[str] = set()
         for walk in self._rings.walks(self.node_id, MAX_STEPS):
-            wanted.update(self._try_nearest(now, walk, changes))
+            wanted.update(self._try_nearest(now, walk, self.try_s * slowdown, changes))
         self._remove_neighbours(now, wanted, changes)
         return changes
 
-    def _try_nearest(self, now: float, walk: Iterable[str], changes: NeighbourChanges) -> list[str]:
+    def _try_nearest(self, now: float, walk: Iterable[str], try_s: float, changes: NeighbourChanges) -> list[str]:
         """Walk up to the first member that has answered, and begin at most one try on the way.
 
         Returns the members that are being tried, and the one that has answered.
@@ -204,10 +204,10 @@ class Overlay:
                 # The member did not answer in time. Skip it until it may be greeted again.
                 self.wait_until(candidate.retry_at)
             elif not trying and self._is_eligible(name):
-                self._candidates[name] = _Candidate(_TRYING, now, self.try_s, we_want=True)
+                self._candidates[name] = _Candidate(_TRYING, now, try_s, we_want=True)
                 changes.greet.append(name)
                 trying.append(name)
-                self.wait_until(now + self.try_s)
+                self.wait_until(now + try_s)
         return trying
 
     def _remove_neighbours(self, now: float, wanted: set[str], changes: NeighbourChanges) -> None:

@@ -491,10 +491,13 @@ class AntiEntropy:
                 self._effects.reply(node, Unobserve(copy.number), is_urgent=True)
         return self._effects.take()
 
-    def handle_timeout(self, now: float) -> list[Effect]:
-        """Compare each copy with its next peer, continue downloads, and send batches of changes."""
+    def handle_timeout(self, now: float, slowdown: float = 1.0) -> list[Effect]:
+        """Compare each copy with its next peer, continue downloads, and send batches of changes.
+
+        An overloaded node's ``slowdown`` stretches the rounds of comparisons.
+        """
         if now >= self._compare_at:
-            self._compare_at = now + COMPARE_S
+            self._compare_at = now + COMPARE_S * slowdown
             self.digests.round += 1
 
             # Collect the copies by peer, so that each peer gets their digests together.

@@ -265,8 +265,8 @@ class TimeoutScale:
     """The factor by which a member stretches its election timeout, after the delays that it has recently seen.
 
     With a fixed timeout, overloaded members depose a working leader, and abandon each election before its votes arrive.
-    The driver also sets ``slowdown``, the factor by which a lack of CPU time slows this node down. The timeout grows at
-    least by that factor, and so do the limits.
+    The driver also sets ``slowdown``, the factor by which overload slows this node down. The timeout grows at least by
+    that factor, and so do the limits.
     """
 
     # The timeout becomes this multiple of an observed delay. One lost heartbeat is too short to stretch it.

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import pairwise
@@ -182,11 +182,10 @@ class HeldLeases:
 
             # Send a renewal. If the previous one is overdue, both stay open, because either answer extends the leases.
             due = self._due_leases(answer_expected_at)
-            shortest_ttl_s = min((self._held[lease_id].lease.ttl_s for lease_id in due), default=inf)
-            is_overdue = now >= sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS
-            if due and (not is_renewal_pending or is_overdue):
+            due_leases = [self._held[lease_id].lease for lease_id in due]
+            if due and (not is_renewal_pending or now >= sent_at + self._overdue_after_s(due_leases)):
                 sent_at = now
-                timeout_s = max(MIN_RENEWAL_TIMEOUT_S, shortest_ttl_s)
+                timeout_s = max(MIN_RENEWAL_TIMEOUT_S, min(lease.ttl_s for lease in due_leases))
                 renewal = self._tasks.spawn(self._send_renewal(due, timeout_s), "lease renewal")
                 renewal.add_done_callback(lambda _task: self._has_changed.set())
 
@@ -212,8 +211,7 @@ class HeldLeases:
         leases = self._polled.values()
         if are_due_leases_in_flight:
             # They stay due until the answer, so waking at their ``renew_at`` would mean waking in every tick.
-            shortest_ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
-            overdue_at = sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS
+            overdue_at = sent_at + self._overdue_after_s(leases)
             expiries = [lease.valid_until for lease in leases if not lease.is_queued]
             deadlines = [*expiries, overdue_at]
         else:
@@ -222,6 +220,12 @@ class HeldLeases:
             first_deferred_at, _ = self._deferred[0]
             deadlines.append(first_deferred_at)
         return min(deadlines)
+
+    def _overdue_after_s(self, leases: Iterable[HeldLease]) -> float:
+        """How long to wait for a renewal before sending another. A long queue must not add to a slow store's load."""
+        slow_s = 2 * self._durations_s[-1]
+        waits_s = (max(lease.ttl_s / OVERLAPPING_RENEWALS, slow_s if lease.is_queued else 0.0) for lease in leases)
+        return min(waits_s, default=0.0)
 
     def _is_any_trusted_briefly(self) -> bool:
         """Whether ``rely_on`` has made a polled lease's validity shorter than its ttl."""

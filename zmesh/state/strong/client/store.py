@@ -92,8 +92,6 @@ IN_FLIGHT: Final = 1000
 # all ``IN_FLIGHT`` slots, and the commands that release locks would wait behind them. Meanwhile, the node would have to
 # renew and poll all their leases.
 LOCK_QUEUE_SLOTS: Final = 128
-# On a slow store, a default timeout allows for this many round trips, including a redirect, a session and a margin.
-ROUND_TRIPS: Final = 4
 STATUS_RETRY_S: Final = 0.05
 # A default timeout is extended by at most this much while the store is starting.
 STARTUP_S: Final = 25.0
@@ -195,12 +193,11 @@ class StrongClient(StrongStore):
         """The deadline of a call. A timeout that the user has chosen is never extended.
 
         A default timeout allows for what a first call may have to wait for: creating the store takes about 40 fsyncs,
-        its replica may then move to another process, and a new node behind a NAT must first get its relays. It also
-        grows with the store's latency, or an overloaded store would only do work whose callers have given up.
+        its replica may then move to another process, and a new node behind a NAT must first get its relays.
         """
         if not isinstance(timeout_s, DefaultTimeout):
             return self._timeouts.deadline(timeout_s)
-        extended_s = max(timeout_s, ROUND_TRIPS * self._timeouts.latency_s)
+        extended_s: float = timeout_s
         # A new store's first election and writes can be as slow as its creation.
         if self._quorum_monitor.is_to_be_created:
             extended_s = max(extended_s, self._least_wait_s)

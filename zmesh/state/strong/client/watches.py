@@ -107,6 +107,7 @@ class WatchClient:
         check: Check = nothing_refused,
         pauses: PausedWatches | None = None,
         own: str = "",
+        slowdown: Callable[[], float] = lambda: 1.0,
     ) -> None:
         """Create a client without watches.
 
@@ -114,9 +115,11 @@ class WatchClient:
             check: Raises ``Refused`` if the mesh's policy does not allow this node a read.
             pauses: Is told of the watches that pause because the policy forbids them.
             own: This node's name. If the node is a member, new watches begin there.
+            slowdown: Returns the factor by which overload slows this node down, which stretches the timeouts.
         """
         self._pauses = pauses
         self._own = own
+        self._slowdown = slowdown
         # These nodes claim to lead. The latest claim comes last.
         self._leader_claims: list[str] = []
         # Each watch without an answer maps to the time by which its member must answer.
@@ -199,7 +202,7 @@ class WatchClient:
             # Say that the watch has moved from A to B. A's revision 5 was dropped, and its revision 6 is on its way. If
             # the watch returned to A under the same number, it would accept 6, and so skip 5.
             self._renumber(watch)
-        self._confirm_deadlines[watch.number] = self._loop.time() + watch.confirm_timeout_s
+        self._confirm_deadlines[watch.number] = self._loop.time() + watch.confirm_timeout_s * self._slowdown()
         self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.next_revision))
 
     def receive(self, node_id: str, message: KeyEvents | WatchBroken) -> None:
@@ -244,7 +247,7 @@ class WatchClient:
         is_compacted = message.oldest > watch.next_revision
         if not is_compacted:
             watch.node_id = ""
-            self._loop.call_later(WATCH_RETRY_S, self._start_or_move, message.watch)
+            self._loop.call_later(WATCH_RETRY_S * self._slowdown(), self._start_or_move, message.watch)
             return
         watch.asked_for_history.add(watch.node_id)
         if watch.asked_for_history.issuperset(self._members()):
