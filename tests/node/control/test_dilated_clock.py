@@ -106,6 +106,15 @@ def test_a_late_thread_defers_most_checks_until_it_is_on_time_again(delay: str) 
     assert not any([thread.tick() for _ in range(20)][6:])
 
 
+@pytest.mark.parametrize("slowdown", [2, 10])
+def test_a_slowed_clock_defers_checks_for_longer(slowdown: int) -> None:
+    thread = LateThread()
+    thread.lateness.slowdown = slowdown
+    deferred = [thread.tick(work_s=0.5) for _ in range(slowdown * int(DEFER_S) + 10)]
+    assert [second for second, each in enumerate(deferred) if not each] == [0, 1, 1 + slowdown * DEFER_S]
+    assert all(thread.tick() for _ in range(4 * slowdown))
+
+
 def test_a_suspension_defers_no_check() -> None:
     thread = LateThread()
     for _ in range(2):

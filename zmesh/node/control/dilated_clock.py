@@ -149,6 +149,8 @@ class Lateness:
     """
 
     def __init__(self, real_clock: Callable[[], float], timeout_scale: float = 1.0) -> None:
+        # The owner keeps this equal to ``DilatedClock.slowdown``, which stretches ``CALM_S`` and ``DEFER_S`` too.
+        self.slowdown = 1.0
         self._clock = real_clock
         self._scale = timeout_scale
         # When the last wait ended, or should have ended if it overran. It is ``inf`` before the first wait.
@@ -170,7 +172,7 @@ class Lateness:
         now = self._clock()
         if now - self._woke_at > LATE_S:
             # A single delay, such as a suspension, is no overload.
-            is_repeated = self._woke_at - self._delayed_at < CALM_S * self._scale
+            is_repeated = self._woke_at - self._delayed_at < CALM_S * self._scale * self.slowdown
             if is_repeated:
                 self._late_since = min(self._late_since, now)
                 self._longest_s = max(self._longest_s, now - self._woke_at)
@@ -192,11 +194,11 @@ class Lateness:
         """Return whether to skip this step now. While the thread is late, a step is allowed once per ``DEFER_S``."""
         now = self._clock()
         have_delays_repeated = self._late_since <= now
-        is_calm_again = now - self._delayed_at > CALM_S * self._scale
+        is_calm_again = now - self._delayed_at > CALM_S * self._scale * self.slowdown
         if not have_delays_repeated or is_calm_again:
             return False
         deferred_since = max(self._late_since, self._allowed_at.get(step, -inf))
-        if now - deferred_since < DEFER_S * self._scale:
+        if now - deferred_since < DEFER_S * self._scale * self.slowdown:
             return True
         self._allowed_at[step] = now
         return False
