@@ -158,6 +158,30 @@ async def test_repeated_lag_is_an_overload_until_the_loop_has_caught_up(
     timers.close()
 
 
+@pytest.mark.parametrize(
+    ("firings_s", "tick_s"), [([0.001, 0.001], TICK_S), ([0.001, 0.01], TICK_S), ([0.1, 0.1], 0.5), ([2, 2], 5)]
+)
+@simulated
+async def test_slow_checks_leave_the_loop_time_for_other_work(
+    mesh: SimulatedMesh, firings_s: list[float], tick_s: float
+) -> None:
+    loop = asyncio.get_running_loop()
+    spent_s = []
+    calls = asyncio.Queue[float]()
+
+    def check(now: float) -> float:
+        spent_s.extend(firings_s[len(spent_s) : len(spent_s) + 1])
+        calls.put_nowait(now)
+        return now
+
+    timers = Timers(loop, lambda: loop.time() + sum(spent_s), lambda name, error: None)
+    timers.add(check)
+    timers.start()
+    *_, before, after = [await calls.get() for _ in range(len(firings_s) + 1)]
+    assert after - before == pytest.approx(tick_s, abs=0.005)
+    timers.close()
+
+
 @simulated
 async def test_an_event_wakes_its_group_at_once_and_other_checks_at_the_next_idle_check(mesh: SimulatedMesh) -> None:
     loop = asyncio.get_running_loop()
