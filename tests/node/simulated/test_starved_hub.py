@@ -80,9 +80,7 @@ async def test_overloaded_node_waits_longer_for_an_election(mesh, slowdown, give
     assert isinstance(outcome, zmesh.MinorityPartition) is gives_up
 
 
-@pytest.mark.parametrize("frame_cost_s", [0.008, 0.01])
-@directed_for_long
-async def test_default_timeouts_of_idle_robots_allow_for_starved_voters(mesh, frame_cost_s):
+async def starved_voters_and_robots(mesh, frame_cost_s):
     voters = [await mesh.node(f"voter-{number}", timings=TIMINGS) for number in range(3)]
     await voters[0].call(voters[0].network.state.strong("key").put, b"")
     robots = [await mesh.node(f"robot-{number}", timings=TIMINGS, voter=False) for number in range(2 * ROBOTS)]
@@ -90,6 +88,13 @@ async def test_default_timeouts_of_idle_robots_allow_for_starved_voters(mesh, fr
     assert len((await status_at(voters[0])).voters) == 3
     for voter in voters:
         voter.host.message_cost_s = frame_cost_s
+    return voters, robots
+
+
+@pytest.mark.parametrize("frame_cost_s", [0.008, 0.01])
+@directed_for_long
+async def test_default_timeouts_of_idle_robots_allow_for_starved_voters(mesh, frame_cost_s):
+    voters, robots = await starved_voters_and_robots(mesh, frame_cost_s)
 
     async def write_and_read(robot):
         key = robot.network.state.strong(f"of/{robot.name}", int)
@@ -98,5 +103,19 @@ async def test_default_timeouts_of_idle_robots_allow_for_starved_voters(mesh, fr
         return await key.get()
 
     assert await asyncio.gather(*(robot.call(write_and_read, robot) for robot in robots)) == [2] * len(robots)
+    for voter in voters:
+        voter.host.message_cost_s = 0.0
+
+
+@directed_for_long
+async def test_every_waiter_gets_a_lock_from_starved_voters(mesh):
+    voters, robots = await starved_voters_and_robots(mesh, 0.01)
+
+    async def take_turn(robot):
+        async with robot.network.coordinator.lock("door", timeout_s=TIMEOUT_S * 2) as lock:
+            return lock.fencing_token
+
+    tokens = await asyncio.gather(*(robot.call(take_turn, robot) for robot in robots))
+    assert len(set(tokens)) == len(robots)
     for voter in voters:
         voter.host.message_cost_s = 0.0

@@ -51,6 +51,10 @@ logger = logging.getLogger("zmesh.strong")
 # A handover key lasts at least this long, and at most twice as long. That outlasts the notices in it.
 HANDOVER_S: Final = 60.0
 LONG_WAIT_S: Final = 30.0  # A wait for a lock is logged after this time. For a candidate in an election, it is normal.
+# A waiter that has lost its lease takes one of at least this many times the duration of its entry into the queue, up to
+# the limit. Otherwise the renewals and new entries of a long queue could keep a store too slow for any lease to last.
+TTL_PER_ENTRY: Final = 10
+MAX_STRETCHED_TTL_S: Final = 120.0
 
 
 def key_of(prefix: str, lease: int, label: str = "") -> str:
@@ -201,6 +205,8 @@ class LocalLock:
         self._denial = ""
         # A wait that lasts until this time of the event loop is logged.
         self._long_wait_at: float | None = None
+        # The last entry into the queue took this long.
+        self._entry_s = 0.0
         self._lost = asyncio.Event()
 
     @property
@@ -251,9 +257,12 @@ class LocalLock:
             # A timeout of 0 still waits for the store's answer.
             async with asyncio.timeout(self._timeout_s or None):
                 with marking_user_timeout(self._timeout_s):
-                    while not await self._queue_and_wait():
+                    ttl_s = self._ttl_s
+                    while not await self._queue_and_wait(ttl_s):
                         # The lease has expired during the wait, and the position in the queue with it. Queue again.
                         await self.release()
+                        if self._prefix.startswith(LOCK):
+                            ttl_s = max(self._ttl_s, min(TTL_PER_ENTRY * self._entry_s, MAX_STRETCHED_TTL_S))
         except TimeoutError:
             reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()
@@ -262,14 +271,15 @@ class LocalLock:
             await self.release()
             raise
 
-    async def _queue_and_wait(self) -> bool:
+    async def _queue_and_wait(self, ttl_s: float) -> bool:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
         self._lost = asyncio.Event()
         self._adopted_key = ""
 
         # Enter the queue, by writing a key with a new lease.
         async with self._store.lock_queue_slot(ANSWER_S):
-            lease = await self._store.grant(self._ttl_s, ANSWER_S, self._handle_lease_loss)
+            began = self.clock()
+            lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
             self.lease = lease
             lease.is_queued = True
             txn = enter(self._prefix, self.lease.lease_id, self._value, self._label)
@@ -282,6 +292,8 @@ class LocalLock:
                 self.fencing_token = (await self._store.transact(txn, ANSWER_S)).revision
             except LeaseGone:
                 return False
+            finally:
+                self._entry_s = self.clock() - began
 
         # Wait until no older key is left. A predecessor may give up without ever holding the lock, hence the loop.
         own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
