@@ -191,3 +191,21 @@ async def test_whole_burst_of_locks_fails_soon_in_a_partition(mesh):
         errors = await script.call(lambda: asyncio.gather(*map(take, range(600)), return_exceptions=True))
         assert all(isinstance(error, MinorityPartition) for error in errors)
         assert mesh.now - began_at < 12
+
+
+@pytest.mark.parametrize(("ttl_s", "stall_s"), [(1.0, 2.0), (3.0, 4.0)])
+@directed
+async def test_a_stall_while_joining_the_queue_does_not_lengthen_the_lease(mesh, ttl_s, stall_s):
+    hub = await mesh.node("hub")
+    holder = await mesh.node("holder", voter=False)
+    await holder.call(holder.network.state.strong("key").put, b"")
+    lock = await holder.call(holder.coordinator.lock, "door", ttl_s=ttl_s)
+    acquiring = holder.call(lock.__aenter__)
+    await asyncio.sleep(0.001)
+    with mesh.paused("holder"):
+        await asyncio.sleep(stall_s)
+    await acquiring
+    with mesh.paused("holder"):
+        successor = await hub.call(hub.coordinator.lock, "door", timeout_s=ttl_s + 1)
+        await hub.call(successor.__aenter__)
+    assert successor.fencing_token > lock.fencing_token

@@ -51,9 +51,9 @@ logger = logging.getLogger("zmesh.strong")
 # A handover key lasts at least this long, and at most twice as long. That outlasts the notices in it.
 HANDOVER_S: Final = 60.0
 LONG_WAIT_S: Final = 30.0  # A wait for a lock is logged after this time. For a candidate in an election, it is normal.
-# A waiter that has lost its lease takes one of at least this many times the duration of its entry into the queue, up to
-# the limit. Otherwise the renewals and new entries of a long queue could keep a store too slow for any lease to last.
-TTL_PER_ENTRY: Final = 10
+# A waiter that has twice joined the queue slowly, and lost its lease, takes a lease of this many times that duration,
+# up to the limit. Otherwise, the waiters of a long queue could keep the store too slow for any lease to last.
+TTL_PER_JOIN: Final = 10
 MAX_STRETCHED_TTL_S: Final = 120.0
 
 
@@ -205,8 +205,8 @@ class LocalLock:
         self._denial = ""
         # A wait that lasts until this time of the event loop is logged.
         self._long_wait_at: float | None = None
-        # The last entry into the queue took this long.
-        self._entry_s = 0.0
+        # Joining the queue last took this long.
+        self._join_s = 0.0
         self._lost = asyncio.Event()
 
     @property
@@ -258,11 +258,15 @@ class LocalLock:
             async with asyncio.timeout(self._timeout_s or None):
                 with marking_user_timeout(self._timeout_s):
                     ttl_s = self._ttl_s
+                    previous_join_s = 0.0
                     while not await self._queue_and_wait(ttl_s):
                         # The lease has expired during the wait, and the position in the queue with it. Queue again.
                         await self.release()
                         if self._prefix.startswith(LOCK):
-                            ttl_s = max(self._ttl_s, min(TTL_PER_ENTRY * self._entry_s, MAX_STRETCHED_TTL_S))
+                            # A single slow join may be a stall of this process.
+                            join_s = min(self._join_s, previous_join_s)
+                            previous_join_s = self._join_s
+                            ttl_s = max(self._ttl_s, min(TTL_PER_JOIN * join_s, MAX_STRETCHED_TTL_S))
         except TimeoutError:
             reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()
@@ -293,7 +297,7 @@ class LocalLock:
             except LeaseGone:
                 return False
             finally:
-                self._entry_s = self.clock() - began
+                self._join_s = self.clock() - began
 
         # Wait until no older key is left. A predecessor may give up without ever holding the lock, hence the loop.
         own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
