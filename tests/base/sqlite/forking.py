@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -139,11 +140,12 @@ async def exit_code_of_child(ending: str, owner: Titanic | Node) -> int | None:
 
 def fork_daemon() -> bool:
     """Return False in the parent. In the child, return True once the parent has ended."""
-    reader, writer = os.pipe()
+    parent = os.getpid()
     if os.fork():
         return False
-    os.close(writer)
-    os.read(reader, 1)
+    # The end of a pipe would come too early: an exiting process may close that before it releases its file locks.
+    while os.getppid() == parent:
+        time.sleep(0.01)
     return True
 
 
