@@ -121,6 +121,7 @@ class Received:
 
     def __init__(self) -> None:
         self.statistics = Counters()
+        self.urgent_senders = ()
         self.frames: list[Frame] = []
         self.violations: list[str] = []
         self.kept: list[memoryview] = []

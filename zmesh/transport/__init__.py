@@ -10,6 +10,7 @@ The components import only ``interfaces.py``, so that the simulator can replace 
     interfaces.py     the protocols that the components use: ``Transports`` and the four objects that it creates
     connections.py    implements them: chooses the transport to each peer, and switches without reordering frames
     zeromq.py         ZeroMQ sockets with CURVE, and their monitors
+    read_ahead.py     lets urgent senders overtake the others on an overloaded ROUTER
     port_block.py     binds the four listening ports of a node
     curve_router.py   a ROUTER for programs outside the mesh, which the gateway's ZeroMQ frontend uses
     acceptor.py       a server for plain sockets that stays idle while the process has no free file descriptor

@@ -104,6 +104,8 @@ class FrameReceiver(Protocol):
     """Receives the frames of an ``Inbound``. The data plane implements it."""
 
     statistics: Counters
+    # If this node is overloaded, the frames of these nodes overtake those of others.
+    urgent_senders: tuple[str, ...]
 
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Handle a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.

@@ -80,6 +80,16 @@ async def test_overloaded_node_waits_longer_for_an_election(mesh, slowdown, give
     assert isinstance(outcome, zmesh.MinorityPartition) is gives_up
 
 
+@directed_for_long
+async def test_voters_treat_each_other_as_urgent_senders(mesh):
+    voters = await three_voters(mesh)
+    robot = await mesh.node("robot", voter=False)
+    await robot.call(robot.network.state.strong("key").put, b"")
+    await asyncio.sleep(2)
+    for node, expected in [*((voter, {"hub", "b", "c"}) for voter in voters), (robot, set())]:
+        assert set((await node.call(node_of, node.network)).plane.links.urgent_senders) == expected
+
+
 async def starved_voters_and_robots(mesh, frame_cost_s):
     voters = [await mesh.node(f"voter-{number}", timings=TIMINGS) for number in range(3)]
     await voters[0].call(voters[0].network.state.strong("key").put, b"")

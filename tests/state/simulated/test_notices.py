@@ -452,6 +452,26 @@ async def test_read_succeeds_as_soon_as_the_writer_is_back_with_or_without_its_w
     assert await get(reader) == expected
 
 
+@pytest.mark.parametrize(
+    ("delay_s", "options", "fails_after_s"),
+    [(8, {}, None), (25, {}, None), (8, {"timeout_s": 5.0}, 5), (40, {}, NOTICE_S)],
+)
+@directed_for_minutes
+async def test_default_read_waits_up_to_30_s_for_a_writer_that_is_only_slow(mesh, delay_s, options, fails_after_s):
+    _, reader = await told_of_new_route(mesh)
+    began_at = mesh.now
+    with holding_back(reader, lambda _, message: isinstance(message, DataFrame)):
+        read = get(reader, **options)
+        await asyncio.wait([read], timeout=delay_s)
+        waited_s = mesh.now - began_at
+    if fails_after_s is None:
+        assert await read == "new"
+    else:
+        with pytest.raises(MinorityPartition, match=f"within {fails_after_s:g} s"):
+            await read
+    assert waited_s == pytest.approx(fails_after_s or delay_s, abs=0.1)
+
+
 @directed
 async def test_write_that_waits_for_a_slow_disk_is_not_taken_for_lost(mesh):
     writer, reader = await told_of_new_route(mesh)

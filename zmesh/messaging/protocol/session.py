@@ -34,6 +34,8 @@ BACKLOGGED_S: Final = 1.0
 ROUND_TRIPS_PER_REPEAT: Final = 4
 # Only a probe ends a backlog whose frames were really lost, so it is repeated at least this often.
 MAX_PROBE_PAUSE_S: Final = 15.0
+# A slow peer is probed only when an ack takes twice as long as its last one, but after this time at the latest.
+MAX_EXPECTED_ACK_S: Final = 60.0
 # A backlog may never end, so the repeated requests are forgotten when there are this many.
 MAX_REPEATED_REQUESTS: Final = 50_000
 
@@ -236,6 +238,9 @@ class SendSession:
             return False
         pause_s = ROUND_TRIPS_PER_REPEAT * round_trip_s
         if request is SendProbe:
+            # Each probe costs both nodes a frame. Hundreds of links would keep a slow peer busy with probes alone.
+            if round_trip_s < min(2 * self.ack_took_s, MAX_EXPECTED_ACK_S):
+                return False
             pause_s = min(pause_s, MAX_PROBE_PAUSE_S)
         self._repeat_at[request] = now + pause_s
         return True

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.limits import MAX_NUMBER
+from zmesh.base.limits import MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import RESERVED_KEYS
 from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import MinorityPartition
@@ -89,7 +89,8 @@ class NoticedWrites:
     async def wait(self, use: ShardUse, key: str, timeout_s: float, *, may_fail: bool) -> None:
         """Wait for the writes to a key, or with "" to all keys of the shard. Later notices do not prolong the wait.
 
-        With ``may_fail``, raises ``MinorityPartition`` if a required write does not arrive.
+        With ``may_fail``, raises ``MinorityPartition`` if a required write does not arrive. While its writer is up, the
+        write is only delayed, so a default timeout is extended to ``NOTICE_S``.
         """
         use.watchers += 1  # This keeps the copy up to date.
         try:
@@ -112,19 +113,22 @@ class NoticedWrites:
             waited_s = now - began_at
             for notice in missing:
                 notice.missed_since = min(notice.missed_since, now)
-            required = [notice for notice in missing if may_fail and key and _is_binding(notice, now)]
-            if required and waited_s >= timeout_s:
-                raise MinorityPartition(
-                    f"{key!r} was written by {self._node_of(required[0])}, and that write did not arrive within "
-                    f"{timeout_s:g} s: start or reconnect that node. Reads return the older value again "
-                    f"{NOTICE_S:g} s after the write"
-                )
+            # An extended wait may outlast a notice, and must still not return the older value.
+            binding_at = min(now, began_at + timeout_s)
+            required = [notice for notice in missing if may_fail and key and _is_binding(notice, binding_at)]
             if required:
-                deadline = began_at + timeout_s
+                wait_s = self._wait_s(required, timeout_s)
+                deadline = began_at + wait_s
+                if now >= deadline:
+                    raise MinorityPartition(
+                        f"{key!r} was written by {self._node_of(required[0])}, and that write did not arrive within "
+                        f"{wait_s:g} s: start or reconnect that node. Reads return the older value again "
+                        f"{NOTICE_S:g} s after the write"
+                    )
             else:
                 deadline = max(self._give_up_at(notice, timeout_s) for notice in missing)
-            if now >= deadline:
-                return
+                if now >= deadline:
+                    return
 
             need: Need = (key, None)
             if not key or waited_s >= WIDEN_S or any(notice.key_hash == ANY_KEY for notice in missing):
@@ -138,6 +142,11 @@ class NoticedWrites:
                     self._ask_writers(required)
             else:
                 await self._wait_for_message(min(deadline - now, ask_after_s - waited_s))
+
+    def _wait_s(self, required: list[KnownNotice], timeout_s: float) -> float:
+        if isinstance(timeout_s, DefaultTimeout) and all(self._is_up(self._node_of(each)) for each in required):
+            return NOTICE_S
+        return timeout_s
 
     def _ask_writers(self, notices: list[KnownNotice]) -> None:
         for notice in notices:

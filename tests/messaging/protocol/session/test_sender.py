@@ -175,6 +175,14 @@ def test_a_peer_that_reads_nothing_gets_few_repetitions_until_it_has_caught_up(
     assert session.may_repeat(40, key)
 
 
+@pytest.mark.parametrize(("took_s", "first_probe_s"), [(0.1, 1), (5, 10), (20, 40), (500, 60)])
+def test_a_slow_peer_is_probed_only_when_it_is_twice_as_late_as_before(session, took_s, first_probe_s):
+    commit(session, now=-took_s)
+    session.receive(0, 2, 0, False)
+    commit(session, now=0)
+    assert next(now for now in range(1, 100) if session.may_repeat(now, SendProbe)) == first_probe_s
+
+
 def test_progress_after_a_retransmission_makes_the_wait_200_ms_again(session: SendSession) -> None:
     commit(session)
     commit(session)
