@@ -47,6 +47,26 @@ async def test_starved_hub_exchanges_all_events_and_then_comes_to_rest(mesh, mon
     assert hub.message_time_s == busy_s
 
 
+@pytest.mark.parametrize("frame_cost_s", [0.25, 0.4])
+@directed_for_long
+async def test_observers_of_a_counter_do_not_keep_their_starved_home_behind(mesh, frame_cost_s):
+    hub = await mesh.node("hub", timings=TIMINGS)
+    robots = [await mesh.node(f"robot-{number}", timings=TIMINGS, client=True) for number in range(ROBOTS)]
+    await hub.agent(1, handler=lambda _: b"")
+
+    async def count(robot):
+        await robot.network.state.counter("parcels").add()
+
+    await asyncio.gather(*(robot.call(count, robot) for robot in robots))
+    await asyncio.sleep(10)
+    hub.host.message_cost_s = frame_cost_s
+    await asyncio.sleep(200)
+    began_at = mesh.now
+    await robots[0].call(robots[0].network.request, 1, b"", timeout_s=TIMEOUT_S)
+    assert mesh.now - began_at < 4 * ROBOTS * frame_cost_s
+    hub.host.message_cost_s = 0.0
+
+
 @pytest.mark.parametrize(("slowdown", "leader_stays"), [(1, False), (10, True)])
 @directed_for_long
 async def test_overloaded_voters_keep_a_leader_that_stalls(mesh, slowdown, leader_stays):

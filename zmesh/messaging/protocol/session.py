@@ -34,8 +34,9 @@ BACKLOGGED_S: Final = 1.0
 ROUND_TRIPS_PER_REPEAT: Final = 4
 # Only a probe ends a backlog whose frames were really lost, so it is repeated at least this often.
 MAX_PROBE_PAUSE_S: Final = 15.0
-# A slow peer is probed only when an ack takes twice as long as its last one, but after this time at the latest.
-MAX_EXPECTED_ACK_S: Final = 60.0
+# If the peer's last ack was slow, its frames are probably only waiting. Probes and reminders then pause this long
+# at most.
+MAX_SLOW_PEER_PAUSE_S: Final = 120.0
 # A backlog may never end, so the repeated requests are forgotten when there are this many.
 MAX_REPEATED_REQUESTS: Final = 50_000
 
@@ -237,13 +238,26 @@ class SendSession:
         if now < self._repeat_at.get(request, -inf):
             return False
         pause_s = ROUND_TRIPS_PER_REPEAT * round_trip_s
-        if request is SendProbe:
-            # Each probe costs both nodes a frame. Hundreds of links would keep a slow peer busy with probes alone.
-            if round_trip_s < min(2 * self.ack_took_s, MAX_EXPECTED_ACK_S):
-                return False
+        if request is SendProbe and self.ack_took_s < BACKLOGGED_S:
             pause_s = min(pause_s, MAX_PROBE_PAUSE_S)
+        elif request is SendProbe:
+            # Each probe costs both nodes a frame. Hundreds of links would keep a slow peer busy with probes alone.
+            if round_trip_s < min(2 * self.ack_took_s, MAX_SLOW_PEER_PAUSE_S):
+                return False
+            pause_s = min(pause_s, MAX_SLOW_PEER_PAUSE_S)
         self._repeat_at[request] = now + pause_s
         return True
+
+    def has_spare_capacity(self, now: float) -> bool:
+        """Whether the peer keeps up, so that it may be sent a periodic message that nobody waits for.
+
+        A slow peer gets one only some round trips after its last ack. Otherwise, many senders would keep it slow.
+        """
+        if self.held:
+            return now - self.held[0].committed_at < BACKLOGGED_S
+        was_slow = self.ack_took_s >= BACKLOGGED_S and self.acked > self._resent_below
+        pause_s = min(ROUND_TRIPS_PER_REPEAT * self.ack_took_s, MAX_SLOW_PEER_PAUSE_S)
+        return not was_slow or now >= self.acked_at + pause_s
 
     def want_probe(self, now: float) -> None:
         """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""

@@ -175,12 +175,24 @@ def test_a_peer_that_reads_nothing_gets_few_repetitions_until_it_has_caught_up(
     assert session.may_repeat(40, key)
 
 
-@pytest.mark.parametrize(("took_s", "first_probe_s"), [(0.1, 1), (5, 10), (20, 40), (500, 60)])
+@pytest.mark.parametrize(("took_s", "first_probe_s"), [(0.1, 1), (5, 10), (20, 40), (500, 120)])
 def test_a_slow_peer_is_probed_only_when_it_is_twice_as_late_as_before(session, took_s, first_probe_s):
     commit(session, now=-took_s)
     session.receive(0, 2, 0, False)
     commit(session, now=0)
-    assert next(now for now in range(1, 100) if session.may_repeat(now, SendProbe)) == first_probe_s
+    assert next(now for now in range(1, 200) if session.may_repeat(now, SendProbe)) == first_probe_s
+
+
+@pytest.mark.parametrize(
+    ("took_s", "is_resent", "pause_s"), [(0.5, False, 0), (5, False, 20), (500, False, 120), (500, True, 0)]
+)
+def test_a_slow_peer_has_spare_capacity_four_round_trips_after_its_ack(session, took_s, is_resent, pause_s):
+    commit(session, now=-took_s)
+    assert session.has_spare_capacity(0) is (took_s < 1)
+    if is_resent:
+        session.connected(0)
+    session.receive(0, 2, 0, False)
+    assert next(now for now in range(200) if session.has_spare_capacity(now)) == pause_s
 
 
 def test_progress_after_a_retransmission_makes_the_wait_200_ms_again(session: SendSession) -> None:

@@ -491,10 +491,13 @@ class AntiEntropy:
                 self._effects.reply(node, Unobserve(copy.number), is_urgent=True)
         return self._effects.take()
 
-    def handle_timeout(self, now: float, slowdown: float = 1.0) -> list[Effect]:
+    def handle_timeout(
+        self, now: float, slowdown: float = 1.0, has_spare_capacity: Callable[[str], bool] = lambda _node: True
+    ) -> list[Effect]:
         """Compare each copy with its next peer, continue downloads, and send batches of changes.
 
-        An overloaded node's ``slowdown`` stretches the rounds of comparisons.
+        An overloaded node's ``slowdown`` stretches the rounds of comparisons. Only a home that ``has_spare_capacity``
+        is reminded of its observers.
         """
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S * slowdown
@@ -513,8 +516,9 @@ class AntiEntropy:
                     for node, sent_round in copy.awaited_digests.items()
                     if (self.digests.round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
-                # Remind the home of this observer, unless the home is slow and still owes an answer.
-                self._homes.update(copy, is_reminder=copy.home not in copy.awaited_digests)
+                # Remind the home of this observer, unless the home is slow: hundreds of observers would keep it so.
+                is_reminder = copy.home not in copy.awaited_digests and has_spare_capacity(copy.home)
+                self._homes.update(copy, is_reminder=is_reminder)
                 for node in self.digests.peers_due(now, copy):
                     due.setdefault(node, []).append(copy)
 
