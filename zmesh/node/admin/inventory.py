@@ -44,7 +44,7 @@ STORE_INTERVAL_PER_NODE_S: Final = 0.25
 CONTACT_TOLERANCE_MS: Final = 60_000
 # In a larger mesh, a leaving node stores nothing, because enough other nodes record its departure.
 MAX_NODES_TO_STORE_ON_LEAVE: Final = 64
-# How often the last contact with all running nodes is stored.
+# How often the last contact with all running nodes is stored. After a crash, a listed contact can be this much too old.
 CONTACT_INTERVAL_S: Final = 600.0
 # How long an ephemeral machine stays listed after it has gone, so that it can be revoked by name.
 KEEP_DEPARTED_MS: Final = 600_000

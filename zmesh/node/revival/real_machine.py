@@ -33,6 +33,7 @@ from zmesh.state.storage import StateStorage, StoppedStore
 
 STATE_FILE: Final = StateFiles.of(Path()).weak.name
 JOURNAL_LOG: Final = f"{JOURNAL}-wal"
+# A stopped node's directory without this file is merged. A stored ``holders.json`` does not count as a mark.
 MARK_FILE: Final = "merged.json"
 INBOX_INDEX_FILE: Final = "inbox.json"
 OUTBOX_INDEX_FILE: Final = "outbox.json"

@@ -5,8 +5,8 @@ ends, the delegate's policies must stop counting, even if they have the highest 
 
 Policies are ordered by their numbers. The upper bits of a number are its *term*, and the lower bits its *position*, a
 Lamport clock that is at least the signer's time in milliseconds. When the root CA ends a delegation, it begins a new
-term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, on nodes of every
-version, and whatever the clocks say.
+term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, whatever the
+clocks say.
 
 For example, the root CA has a delegate's policy at position 700 of term 2 when it ends the delegation. Term 3 then
 begins at position 700. The delegate's policies are now *void*. One at position 800 is also *discarded*: its position
