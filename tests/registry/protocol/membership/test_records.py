@@ -1,4 +1,4 @@
-"""Records by hash: docs/spec/06-membership.md, section 7, sentence by sentence."""
+"""Records by hash: docs/spec/06-membership.md, section 7."""
 
 from __future__ import annotations
 
