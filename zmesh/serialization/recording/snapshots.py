@@ -4,7 +4,7 @@ For example, a tuple in a value of type ``Any`` would normally be decoded as a l
 another value than its first run did. A snapshot stores ``(1, 2)`` as the *form* ``["tuple", 1, 2]``.
 
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
-name of its form. docs/spec/15-jobs.md lists the forms.
+name of its form. ``Snapshots._form`` writes the forms, which are a stored format.
 
 Annotations arrive here as graphs of ``Type`` nodes (``graph.py``), in which a ``Record`` is a class with fields. A
 *model* is a pydantic model.
