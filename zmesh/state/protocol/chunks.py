@@ -37,6 +37,7 @@ MAX_CHUNKS: Final = 100
 # Stored references begin with exactly these bytes. The first is invalid in MessagePack, JSON and UTF-8, so a reference
 # cannot be decoded as a value by mistake.
 _MARK: Final = b"\xc1this large value needs zmesh 0.6 or later"
+# The mark is followed by the upload's ID, the number of chunks, and the value's SHA-256.
 _FIELDS: Final = struct.Struct("8sB32s")
 
 

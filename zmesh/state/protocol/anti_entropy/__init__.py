@@ -24,7 +24,7 @@ less work, not more.
 A node sends only data that is on its disk. The caller writes the result of ``begin_commits`` there, reports
 ``committed`` or ``failed``, and carries out effects in order. Users read and write the shards that ``shard`` returns.
 
-docs/spec/10-anti-entropy.md has the rules for other implementations. Demers et al., "Epidemic algorithms for replicated
+docs/spec/10-anti-entropy.md has the messages and their invariants. Demers et al., "Epidemic algorithms for replicated
 database maintenance", 1987.
 
 - ``machine``: ``AntiEntropy``, which takes all inputs, and pushes, compares, opens and drops copies
