@@ -130,9 +130,9 @@ def test_every_kind_is_reported_somewhere():
     assert KINDS - named - violations() - set(typing.get_args(Cause)) == set()
 
 
-def test_the_manual_says_what_to_do_about_every_kind_and_names_no_other():
+def test_the_manual_explains_every_kind_and_names_no_other():
     page = (ROOT / "docs/reference/incidents.md").read_text(encoding="utf-8")
-    tables = page.split("| Kind | Meaning | What to do |")[1:]
+    tables = page.split("| Kind | Meaning |")[1:]
     rows = [row for table in tables for row in table.partition("\n\n")[0].splitlines()]
     named = {each for row in rows for each in re.findall(r"`([\w*]+)`", row.partition(" | ")[0])}
     assert {each for each in named if not any(fnmatch(kind, each) for kind in KINDS)} == set()
