@@ -78,7 +78,7 @@ class OutcomeReport(ControlMessage, frozen=True, tag=1):
 
 
 class RefusalReport(ControlMessage, frozen=True, tag=2):
-    """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
+    """Tells a sender that ``count`` records, starting at ``number``, were rejected. ``outcome`` says why."""
 
     number: WireNumber
     count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
@@ -199,7 +199,7 @@ class PolicyReport(QueryReply, frozen=True, tag=7):
     history: Annotated[list[WireNumber], Meta(max_length=MAX_POLICIES)] = []
     # This is the requested policy, in its signed form.
     wanted: bytes = b""
-    # The digest distinguishes two policies with the same number.
+    # The digest, a CRC-32 of the text, distinguishes two policies with the same number.
     digest: WireNumber = 0
 
 
@@ -278,7 +278,7 @@ class ActivityReport(QueryReply, frozen=True, tag=12):
     sent_to: Annotated[dict[WireNodeName, WireNumber], Meta(max_length=MAX_REPORTED)]
     # Each value is a pair of message counts: (received in total, still queued or being handled).
     agents: Annotated[dict[WireAgentId, tuple[WireNumber, WireNumber]], Meta(max_length=MAX_REPORTED)] = {}
-    # Each problem is (kind, start time, source, reason).
+    # Each problem is (kind, start time, source, reason). Only administrators get the last two, and ``errors``.
     problems: Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] = []
     # These have each agent's number of failures, and the latest errors as (agent, time, message).
     failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}

@@ -105,8 +105,8 @@ class Kind(enum.IntEnum):
     WATCH = 11
     # Carries a ``ControlMessage`` from node to node (see ``control_codec.py``).
     CONTROL = 12
-    # Carries a message for one member of a queue group. The payload begins with the group's name and the message's key,
-    # separated by a NUL byte.
+    # Carries a message for one member of a queue group. The payload begins with the group's name, a NUL byte, the
+    # length of the message's key in one byte, and that key.
     QUEUED = 13
     # Carries broadcasts that nodes forward along a tree (see ``trees/codec.py``).
     TREE = 15  # The number 14 is not in use.

@@ -1,4 +1,4 @@
-"""The receiving half: docs/spec/03-data-plane.md, sections 4 to 6, sentence by sentence."""
+"""The receiving half: docs/spec/03-data-plane.md, sections 4 to 6."""
 
 from __future__ import annotations
 

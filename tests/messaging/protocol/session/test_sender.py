@@ -1,4 +1,4 @@
-"""The sending half: docs/spec/03-data-plane.md, sections 3, 5 and 6, sentence by sentence."""
+"""The sending half: docs/spec/03-data-plane.md, sections 3, 5 and 6."""
 
 from __future__ import annotations
 
