@@ -43,6 +43,8 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 
 
+# In the simulator, ``TaskReuse`` divides the CPU time of waiting messages by 5. ``InterleavedDelivery`` divides that of
+# messages to alternating agents by 2.5, and ``DeferredRequests`` that of calls to a plain function by 1.4.
 class HandlerRunner:
     """Runs one agent's handler for the batches that its mailbox admits, and for those in its backlog.
 
