@@ -64,7 +64,6 @@ plugins:
             signature_crossrefs: true
             line_length: 88
 
-# The user's manual ends before "Appendix". tests/project/test_site.py limits its length.
 nav:
   - Home: index.md
   - Tutorial:

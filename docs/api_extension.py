@@ -19,6 +19,11 @@ INTERNAL: Final = "Internal."
 class PublicApi(griffe.Extension):
     """Adjusts each object while griffe loads the source."""
 
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        """Drop the second colon with which a docstring introduces an example, because Markdown would show it."""
+        if obj.docstring is not None:
+            obj.docstring.value = obj.docstring.value.replace("::\n\n", ":\n\n")
+
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Show the type and the default of a field."""
         if isinstance(attr.annotation, griffe.ExprSubscript) and str(attr.annotation.left) == "Annotated":

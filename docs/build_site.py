@@ -22,8 +22,6 @@ CODE_OR_LINK: Final = re.compile(r"^```.*?^```$|`[^`\n]*`|\]\((?P<path>[^)#:\s]+
 LANGUAGES: Final = {".py": "python", ".service": "ini", ".yml": "yaml", ".js": "javascript"}
 STATE_DIAGRAM: Final = re.compile(r"^```mermaid\nstateDiagram-v2\n(.*?)^```$", re.M | re.S)
 TRANSITION: Final = re.compile(r"(\S+) --> (\w+)(?:: (.*?)(?: / (.*))?)?$", re.M)
-# mkdocstrings renders whole docstrings, in place of the summaries that ``reference.py`` writes for a checkout.
-API_ENTRY: Final = re.compile(r"^<!-- (::: .*?) -->$.*?(?=^<!-- :::|^## |\Z)", re.M | re.S)
 NOT_SEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -85,8 +83,7 @@ def main() -> int:
     shutil.copytree(DOCS, COPY, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
     linked: list[Path] = []
     for page in sorted(DOCS.rglob("*.md")):
-        text = API_ENTRY.sub(r"\1\n\n", page.read_text(encoding="utf-8"))
-        _write(page, _rewritten(text, page, linked))
+        _write(page, _rewritten(page.read_text(encoding="utf-8"), page, linked))
     for path in linked:  # it grows meanwhile
         text = _markdown_of(path)
         _write(path, _rewritten(text, path, linked) if path.is_dir() or path.suffix == ".md" else text)

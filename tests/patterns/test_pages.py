@@ -121,10 +121,3 @@ def test_exported_names_are_documented_and_errors_are_network_errors() -> None:
         exported = getattr(zmesh.patterns, name)
         assert exported.__doc__
         assert not issubclass(exported, Exception) or issubclass(exported, NetworkError)
-
-
-def test_the_reference_shows_the_constructor_of_every_class_with_sockets() -> None:
-    page = (ROOT / "docs/reference/api/patterns.md").read_text(encoding="utf-8")
-    for name in zmesh.patterns.__all__:
-        if hasattr(getattr(zmesh.patterns, name), "close") or name.startswith("Async"):
-            assert re.search(rf"^class {name}\(\s*\w+: ", page, re.MULTILINE), name

@@ -24,7 +24,7 @@ def public():
     package = griffe.load("zmesh", search_paths=[ROOT], resolve_aliases=True)
     found = set()
     for page in sorted((ROOT / "docs/reference/api").glob("*.md")):
-        for path in re.findall(r"^<!-- ::: zmesh\.(\S+)", page.read_text("utf-8"), re.MULTILINE):
+        for path in re.findall(r"^::: zmesh\.(\S+)", page.read_text("utf-8"), re.MULTILINE):
             members = package[path].all_members.values() if package[path].is_class else ()
             for each in (package[path], *members):
                 if not each.name.startswith("_"):

@@ -33,7 +33,7 @@ PAGES = [*ROOT.glob("*.md"), ROOT / "examples/README.md", *(ROOT / "docs").rglob
 NAMES = {str(page.relative_to(ROOT)): page for page in PAGES}
 CODE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_GUIDE_BYTES = 15_000
-GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
+GENERATED = ("docs/reference/commands.md", "docs/reference/settings.md")
 WRITTEN_BY_HAND = [name for name in NAMES if not name.startswith(GENERATED)]
 
 
@@ -203,9 +203,6 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
     assert [
         each for each in sorted(used) if not re.search(r"\.(md|py|service|js|ts|zig)$", each) and not exists(each)
     ] == []
-
-
-# -- what `make docs` writes -------------------------------------------------------------------------------------------
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------

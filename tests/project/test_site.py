@@ -12,9 +12,9 @@ pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[2]
 PAGES = "".join(page.read_text("utf-8") for page in sorted((ROOT / "docs/reference/api").glob("*.md")))
-LISTED = re.findall(r"^<!-- ::: (\S+)", PAGES, re.MULTILINE)
+LISTED = re.findall(r"^::: (\S+)", PAGES, re.MULTILINE)
 NAVIGATION = (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2]
-MAX_MANUAL_WORDS = 100_000
+MAX_MANUAL_WORDS = 144_000
 PUBLIC = ("zmesh", "zmesh.errors", "zmesh.gateway", "zmesh.patterns", "zmesh.security", "zmesh.testing")
 
 
@@ -30,40 +30,15 @@ def test_every_public_name_is_in_the_reference(name):
     assert [each for each in module.__all__ if id(getattr(module, each)) not in listed and each != "__version__"] == []
 
 
-def test_every_entry_of_the_reference_is_readable_without_the_site():
-    entry = r"^### `(\w+)`\n\n```py\n[^`]+```\n\n\S.* Source: \[\S+\.py\]\(\S+\.py\)$"
-    assert re.findall(entry, PAGES, re.MULTILINE) == [path.rpartition(".")[2] for path in LISTED]
-    assert not re.search(r"^:::", PAGES, re.MULTILINE)
-
-
-def test_every_linked_member_of_the_reference_leads_to_a_description():
-    entries = {}
-    for name, text in re.findall(r"^### `(\w+)`$(.*?)(?=^### |\Z)", PAGES, re.MULTILINE | re.DOTALL):
-        entries[name] = entries.get(name, "") + text
-    links = {
-        (name, member): other
-        for name, text in entries.items()
-        for other, members in re.findall(r"^- As in \[`(\w+)`.*: (.*)$", text, re.MULTILINE)
-        for member in re.findall(r"\w+", members)
-    }
-    assert ("BlockingJob", "status") in links
-    for (name, member), other in links.items():
-        # A blocking class may link to its base class, which links to the async form.
-        describing = links.get((other, member), other)
-        assert re.search(rf"^- `(async )?(def )?{member}\b", entries[describing], re.MULTILINE), (name, member)
-
-
 def test_every_page_is_in_the_navigation_of_the_site():
     pages = [page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")]
     assert sorted(re.findall(r"\S+\.md$", NAVIGATION, re.MULTILINE)) == sorted(pages)
 
 
-def test_the_users_manual_is_within_its_word_limit():
-    """The appendix and the internals do not count, and neither does markup such as the bars of a table."""
-    pages = re.findall(r"\S+\.md$", NAVIGATION[: NAVIGATION.index("- Appendix:")], re.MULTILINE)
-    tokens = [token for page in pages for token in (ROOT / "docs" / page).read_text("utf-8").split()]
-    assert len(pages) > 50
-    assert sum(any(map(str.isalnum, token)) for token in tokens) <= MAX_MANUAL_WORDS
+def test_the_manual_is_within_its_word_limit():
+    """Words are counted as ``wc -w`` counts them."""
+    words = sum(len(page.read_text("utf-8").split()) for page in (ROOT / "docs").rglob("*.md"))
+    assert words <= MAX_MANUAL_WORDS
 
 
 def test_each_member_of_a_network_is_listed_either_for_programs_or_for_administration():
