@@ -68,28 +68,20 @@ nav:
   - Home: index.md
   - Tutorial:
       - tutorial/install.md
-      - tutorial/messages.md
-      - tutorial/two-machines.md
-      - tutorial/shared-state.md
       - tutorial/first-function.md
-      - tutorial/streams-and-map.md
-      - tutorial/team.md
+      - tutorial/two-machines.md
+      - tutorial/messages.md
+      - tutorial/shared-state.md
       - tutorial/jobs.md
+      - tutorial/team.md
+      - tutorial/streams-and-map.md
       - tutorial/fastapi.md
   - How-to guides:
+      - guides/choosing-a-pattern.md
       - Coming from another tool:
           - guides/from-nats.md
           - guides/from-pyzmq.md
           - guides/from-celery.md
-      - Messages and state:
-          - guides/agents.md
-          - guides/named-machines.md
-          - guides/publish-subscribe.md
-          - guides/durable-messages.md
-          - guides/work-queue.md
-          - guides/locks.md
-          - guides/virtual-actors.md
-          - guides/choosing-a-pattern.md
       - Functions and jobs:
           - guides/workers.md
           - Call from scripts and web servers: guides/clients.md
@@ -100,6 +92,14 @@ nav:
           - guides/periodic-tasks.md
           - guides/middleware.md
           - guides/testing.md
+      - Messages and state:
+          - guides/agents.md
+          - guides/named-machines.md
+          - guides/publish-subscribe.md
+          - guides/durable-messages.md
+          - guides/work-queue.md
+          - guides/locks.md
+          - guides/virtual-actors.md
       - Integrations:
           - Other languages: guides/other-languages.md
           - guides/http-gateway.md
