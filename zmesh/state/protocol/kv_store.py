@@ -29,7 +29,7 @@ from zmesh.state.protocol.ordered_keys import OrderedKeys
 
 # -- commands: the contents of the log ---------------------------------------------------------------------------------
 #
-# These structures are also the stored format and the wire format, with the limits and tags of
+# These structures are also the stored format and the wire format, with the tags of
 # docs/spec/11-strong-store.md. Every replica reads every write, so there is no conversion between them and the bytes
 # (docs/design/13-the-package.md).
 
