@@ -204,6 +204,7 @@ class SocketConfig:
         if self.needs_authenticator:
             options[zmq.HANDSHAKE_IVL] = IRONHOUSE_HANDSHAKE_MS
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
+        # With 80 random bits, a stranger cannot claim it first.
         if self.routing_id_prefix:
             options[zmq.ROUTING_ID] = self.routing_id_prefix + secrets.token_hex(10).encode()
         required = {zmq.XPUB_NODROP: 1} if self.detects_full_subscribers else {}

@@ -835,6 +835,7 @@ UNLIMITED_FILES: Final = 10_240
 
 def raise_file_limit() -> None:
     """Raise the limit of open files as far as the system allows. The default is often 1,024, and 256 on macOS."""
+    # Each peer and each client needs descriptors.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = UNLIMITED_FILES if hard == resource.RLIM_INFINITY else hard
     if 0 <= soft < wanted:

@@ -133,6 +133,7 @@ def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
             # TCSAFLUSH would discard the characters that were typed earlier.
             tty.setcbreak(descriptor, termios.TCSADRAIN)
 
+    # After Ctrl-Z and ``fg``, the shell has reset the terminal's mode, and has written over the prompt.
     def resumed(_signum: int, _frame: FrameType | None) -> None:
         enter()
         redraw()
