@@ -551,7 +551,7 @@ class AddParams(QueryParams, frozen=True):
 class Value(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of a key: ``payload`` for bytes, ``value`` for everything else.
 
-    Without a ``kind``, the key has no value.
+    Without a ``kind``, the key has no value. The kind ``unavailable`` means that it cannot be read now.
     """
 
     key: str

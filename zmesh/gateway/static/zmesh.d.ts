@@ -1,4 +1,4 @@
-/** Types of zmesh.js. docs/reference/websocket.md explains them. */
+/** Types of zmesh.js. docs/reference/websocket.md has the limits and the protocol. */
 
 /** What can be sent: text and bytes as they are, and anything else as JSON. */
 export type Payload = string | ArrayBuffer | ArrayBufferView | object | number | boolean | null | undefined;
@@ -249,9 +249,10 @@ export class Mesh extends EventTarget {
   readonly isConnected: boolean;
 
   request(to: string, content?: Payload, options?: RequestOptions): Promise<Answer>;
+  /** Leaving the loop over the items cancels the handler. */
   stream(to: string, content?: Payload, options?: StreamOptions): AsyncGenerator<Content, void, undefined>;
   send(to: string, content?: Payload, options?: SendOptions): Promise<Receipt>;
-  /** Send to every other agent of the mesh. */
+  /** Send to every other agent of the mesh. The token needs the permission `send to everyone`. */
   broadcast(content?: Payload, options?: MessageOptions): Promise<Receipt>;
 
   /** Serve a function that any program of the mesh can call. Returns a function that stops serving it. */
@@ -259,6 +260,7 @@ export class Mesh extends EventTarget {
 
   /** A group whose messages are values, as with `mesh.topic` in Python. */
   topic<T = any>(name: string): Topic<T>;
+  /** Publish to all other subscribers. Unlike `Topic.publish`, this sends strings and bytes unchanged. */
   publish(group: string, content?: Payload, options?: PublishOptions): Promise<Receipt>;
   /** Remove the retained value of a group and key. */
   clearRetained(group: string, options?: { key?: string }): Promise<void>;
