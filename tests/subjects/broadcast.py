@@ -37,7 +37,7 @@ MAX_SIZE = 400
 PAUSES_S = (0.002, 0.01, 0.1, 1.0)  # between two actions of a user or a handler
 # A subscriber catches up at its handlers' pace. With pauses of 1 s, the kept frames would take them half a minute.
 SETTLED_PAUSE_S = 0.1
-ASK_AGAIN_S = 0.2  # without an answer to a subscription, as in docs/spec/05-broadcast.md, section 5
+ASK_AGAIN_S = 0.2  # without an answer to a subscription, as in zmesh/messaging/groups/peer_subscription.py
 
 
 class Published(Struct, frozen=True):

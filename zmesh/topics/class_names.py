@@ -153,6 +153,7 @@ def _without_excluded_classes(kind: graph.Type, lineages: list[Lineage]) -> grap
     members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
     possible = []
     for member in members:
+        # A class that the publisher does not list may be a renamed copy, so it is never ruled out.
         is_ruled_out = _is_class(member.core) and classes.is_other_member(member.core.cls, event_lineage, lineages)
         if not is_ruled_out:
             possible.append(member)

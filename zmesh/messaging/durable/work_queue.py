@@ -28,7 +28,7 @@ Both sides talk through the fields of ``DurableBatchAck``:
     asked        receiver   Which of my items are still mine?
     assignments  sender     These are still yours. Drop the others.
 
-The rules are in docs/spec/07-durable.md, section 3.
+The invariants are in docs/spec/07-durable.md, section 3.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules of docs/design/08-broadcast-trees.md, one by one."""
+"""The tree of an origin (docs/spec/08-broadcast-trees.md, section 5)."""
 
 from __future__ import annotations
 

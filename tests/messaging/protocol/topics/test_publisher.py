@@ -1,4 +1,4 @@
-"""The publishing half: docs/spec/05-broadcast.md, section 4, sentence by sentence."""
+"""The publishing half of a topic (docs/spec/05-broadcast.md, section 4)."""
 
 from __future__ import annotations
 

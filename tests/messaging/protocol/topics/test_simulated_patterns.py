@@ -53,7 +53,7 @@ def test_it_notices_when_lagging_subscribers_are_told_nothing_more() -> None:
     assert "neither delivered nor counted" in found
 
 
-# -- each rule of section 8, taken away --------------------------------------------------------------------------------
+# -- a rule of patterns, taken away ------------------------------------------------------------------------------------
 
 
 class TellsTheBeginningOnce(TopicPublisher):

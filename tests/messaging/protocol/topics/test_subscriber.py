@@ -1,4 +1,4 @@
-"""The subscribing half: docs/spec/05-broadcast.md, section 5, sentence by sentence."""
+"""The subscribing half of a topic (docs/spec/05-broadcast.md, section 5)."""
 
 from __future__ import annotations
 

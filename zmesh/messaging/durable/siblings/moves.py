@@ -1,7 +1,7 @@
 """Moves an agent's durable messages to its new node, when the agent restarts on another node of its machine.
 
 Whole sequences move, with their numbers and producers. The new node therefore keeps their order, and detects duplicates
-exactly as the former node would have. The protocol is specified in docs/spec/07-durable.md, section 9.
+exactly as the former node would have. The frames are in docs/spec/07-durable.md, section 9.
 
     the agent's node                               the former node
                                      <- OFFER      It has messages for the agent.

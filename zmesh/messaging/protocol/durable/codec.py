@@ -139,7 +139,7 @@ class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The outcome of ``count`` messages, starting at ``number``: "handled", "handler_error" or "expired"."""
+    """The outcome of ``count`` messages, starting at ``number``, such as "handled" or "expired"."""
 
     to_agent: WireAgentId
     priority: WirePriority
