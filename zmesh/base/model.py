@@ -206,7 +206,7 @@ class ConsistencyLevel(enum.Enum):
 # The members are strings, which C code hashes quickly. That matters because a ``Capability`` is often created per send.
 @exported_from("zmesh")
 class Choice(enum.StrEnum):
-    """How to choose one of the agents with a capability; docs/design/05-routing.md compares the strategies."""
+    """How to choose one of the agents with a capability."""
 
     ROUND_ROBIN = "round-robin"
     """Choose each agent in turn."""

@@ -54,7 +54,7 @@ ANNOUNCE_AGENT_S: Final = 1e-4
 # A *private* agent is announced after this long. Each change of a record costs the whole mesh a new view, which a
 # subscription that only reads a value or awaits one event is not worth.
 PRIVATE_S: Final = 1.0
-MAX_AGENTS: Final = 10_000  # The limit applies to each node.
+MAX_AGENTS: Final = 10_000  # The limit applies to each node, whose record always lists all its agents.
 
 
 class AgentManager:

@@ -36,6 +36,8 @@ PAUSE_S: Final = 0.1
 UNLIMITED_STREAK: Final = 1 << 30
 
 
+# A route for each combination of options would not help, because computed TTLs all differ. Unlike requests, messages
+# are not regrouped by receiver, because ``send`` returns their record number at once.
 class MessageRoutes:
     """The cached routes of one agent, or of ``AgentNetwork.send_message``. They are valid until the mesh changes."""
 

@@ -1,6 +1,4 @@
-"""The control messages of docs/spec/03-data-plane.md, section 11: made and read as the page says; anything else is
-refused.
-"""
+"""The control messages of docs/spec/03-data-plane.md, section 11, and their vectors. Anything else is refused."""
 
 from __future__ import annotations
 
