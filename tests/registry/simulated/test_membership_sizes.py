@@ -47,7 +47,7 @@ def test_simulated_sizes_are_those_of_the_frames() -> None:
             assert frame_bytes(message) == pytest.approx(len(encode_membership(message)), abs=SLACK_BYTES)
 
 
-def test_a_heartbeat_has_the_27_bytes_of_the_specification_or_a_few_less() -> None:
+def test_simulator_counts_a_heartbeat_at_about_its_encoded_size() -> None:
     run_trial(Scenario("membership", 1, 3, 20.0, 10.0), Noting)
     heartbeat = Noting.noted["Heartbeat"][-1]
     assert abs(frame_bytes(heartbeat) - len(encode_membership(heartbeat))) <= 3

@@ -48,7 +48,8 @@ MAX_NODES_TO_STORE_ON_LEAVE: Final = 64
 CONTACT_INTERVAL_S: Final = 600.0
 # How long an ephemeral machine stays listed after it has gone, so that it can be revoked by name.
 KEEP_DEPARTED_MS: Final = 600_000
-# A node that has just started uses this longer limit, because it may not have met the machine yet.
+# A node that has just started uses this longer limit, because it may not have met the machine yet. So after its
+# restart, a CA frees a departed name only at its first write past ``KEEP_DEPARTED_MS``, within 20 minutes.
 KEEP_DEPARTED_AT_START_MS: Final = 86_400_000
 # How long a background fetch of another issuer's entries may take.
 FETCH_TIMEOUT_S: Final = 10.0

@@ -115,7 +115,8 @@ class DilatedClock:
         self._sampled_at += elapsed_s
         sample_s = self._sample_latency_s()
         delay_s = take_delay_s()
-        # Under contention, late timers count too: a delay of ``LATE_S`` is equivalent to the tolerated latency.
+        # Under contention, late timers count too: a delay of ``LATE_S`` is equivalent to the tolerated latency. The
+        # sample misses the waits of whichever thread holds the GIL, so it can stay low while timers are seconds late.
         if sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S:
             sample_s = max(sample_s, TOLERATED_LATENCY_S * delay_s / LATE_S)
         sample_s = min(sample_s, MAX_SLOWDOWN * self._tolerated_s)

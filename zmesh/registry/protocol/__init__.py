@@ -8,7 +8,7 @@ missed a view notices, and asks for the difference. In a *small* view, of up to 
 and few pairs of them exchange heartbeats; larger views are *wide*.
 
 Each state machine takes the time and an input, and returns effects. ``zmesh.node.control`` carries them out on real
-sockets, and ``zmesh.testing`` in the simulator. docs/spec/06-membership.md has the rules.
+sockets, and ``zmesh.testing`` in the simulator. docs/spec/06-membership.md has the invariants.
 
 - ``membership``: the state machine that combines the parts below; start here
 - ``messages``: its messages and effects

@@ -1,4 +1,4 @@
-"""The membership protocol of one node, without I/O. Its rules are in docs/spec/06-membership.md.
+"""The membership protocol of one node, without I/O. Its invariants are in docs/spec/06-membership.md.
 
 The nodes agree on a *view*, the list of members. Each node observes some *neighbours*, and *accuses* those that fail.
 Joins, leaves and accusations are signed *statements*, which are proposed to a few *view leaders*. A leader combines

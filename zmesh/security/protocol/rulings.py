@@ -131,7 +131,7 @@ class RulingBook:
         self._root_count = 0  # rulings by the root CA key
         self._delegated_count = 0  # rulings by delegated CAs
         # The digest is a sum of the rulings' hashes, so their order does not matter. It starts at 1, because 0 stands
-        # for a node whose version does not support rulings.
+        # for a message without a digest, such as a poll.
         self.digest = 1
 
     def __len__(self) -> int:

@@ -242,8 +242,7 @@ def test_a_node_that_cannot_be_asked_does_not_delay_asking_others() -> None:
     assert targets(newcomer.receive(0.11, "n1", Heartbeat(1, 1, 77)), ViewRequest) == ["n1"]
 
 
-# -- the member that proposed a newcomer (section 3, rule 2)------------------------------------------------------------
-# -----------------------------------------------------------------
+# -- the member that proposed a newcomer (section 3, rule 3) -----------------------------------------------------------
 
 
 class Admission:

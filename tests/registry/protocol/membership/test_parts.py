@@ -1,4 +1,4 @@
-"""Views, rings, statements, losses: each by itself. The sentences are those of docs/spec/06-membership.md."""
+"""Views, rings, statements, losses: each by itself. docs/spec/06-membership.md defines the terms."""
 
 from __future__ import annotations
 
