@@ -90,7 +90,8 @@ class EndedList:
         self._keys = keys
         self._segments = [Segment("")]
         self._stored: KeyValue | None = None
-        # The keys with which retries have announced that they have taken a job off the list.
+        # The keys with which retries have announced that they have taken a job off the list. Without them, a
+        # segment's stored size would stay too high, and other jobs would be deleted early.
         self._retried_keys: list[str] = []
 
     @property

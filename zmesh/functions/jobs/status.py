@@ -201,7 +201,10 @@ class JobAttempt(JsonStruct, frozen=True, kw_only=True):
     ended_ms: int = 0
     """When the attempt ended, in ms since the epoch. It is 0 while the attempt runs, or if the time is unknown."""
     outcome: str = "running"
-    """One of "running", "done", "failed", "lost" (the worker died), "moved", "cancelled" and "blocked"."""
+    """One of "running", "done", "failed", "lost" (the worker died), "moved", "cancelled" and "blocked".
+
+    An attempt has "moved" if its worker was drained or shut down.
+    """
     error_type: str = ""
     """The class name of the exception that the attempt raised."""
     error_text: str = ""

@@ -125,6 +125,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # This identifies the asyncio task that made the call, so that identical calls of different tasks are not mixed up.
     origin: CallOrigin = CallOrigin()
     # These are checksums of the arguments (``Step.checksums``). A step with an id may have none.
+    # Formats 6 to 8 lack the hashes of plain arguments, so tools and requests match by task and order.
     checksums: tuple[int, ...] = ()
 
     @property
