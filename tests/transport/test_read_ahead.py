@@ -8,7 +8,7 @@ import zmq
 
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, ends, time_reading, until
-from zmesh.transport.read_ahead import MANY_SENDERS, READ_AHEAD_BYTES, ReadAhead
+from zmesh.transport.read_ahead import MANY_SENDERS, READ_AHEAD_BYTES, RouterBacklog
 from zmesh.transport.zeromq import READ_S
 
 
@@ -16,7 +16,7 @@ async def read_ahead_of(end):
     """Take over the reading of an end's ROUTER."""
     end.loop.remove_reader(end.bound.data.getsockopt(zmq.FD))
     await asyncio.sleep(0)
-    return ReadAhead(end.bound.data)
+    return RouterBacklog(end.bound.data)
 
 
 def count_parts(read_ahead):

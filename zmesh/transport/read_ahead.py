@@ -22,7 +22,7 @@ READ_AHEAD_BYTES: Final = 16 * 1024 * 1024
 PART_OVERHEAD_BYTES: Final = 1024
 
 
-class ReadAhead:
+class RouterBacklog:
     """Messages that were received but not yet processed. Each sender's messages stay in order.
 
     Call ``select``, and then ``recv`` for each part of the selected message, as on the socket.

@@ -34,8 +34,7 @@ BACKLOGGED_S: Final = 1.0
 ROUND_TRIPS_PER_REPEAT: Final = 4
 # Only a probe ends a backlog whose frames were really lost, so it is repeated at least this often.
 MAX_PROBE_PAUSE_S: Final = 15.0
-# If the peer's last ack was slow, its frames are probably only waiting. Probes and reminders then pause this long
-# at most.
+# The frames to a slow peer are probably only waiting, so its probes and reminders may pause this long.
 MAX_SLOW_PEER_PAUSE_S: Final = 120.0
 # A backlog may never end, so the repeated requests are forgotten when there are this many.
 MAX_REPEATED_REQUESTS: Final = 50_000
@@ -87,6 +86,7 @@ class SendSession:
         "_probe_wait_s",
         "_repeat_at",
         "_resent_below",
+        "_slow_since",
         "ack_took_s",
         "acked",
         "acked_at",
@@ -109,6 +109,8 @@ class SendSession:
         self._probe_at: float | None = None
         self.acked_at = -inf  # ``acked`` last grew at this time.
         self.ack_took_s = 0.0  # The newest acknowledged frame was sent this long before ``acked_at``.
+        # All acks from this time on have taken at least ``BACKLOGGED_S``.
+        self._slow_since = inf
         self._probe_wait_s = PROBE_WAIT.first_s
         # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
         self._resent_below = 0
@@ -187,6 +189,7 @@ class SendSession:
                     f"{end}",
                 )
             self.ack_took_s = ack_took_s
+            self._slow_since = inf if ack_took_s < BACKLOGGED_S else min(self._slow_since, now)
             # Restart the probe timer. A slow peer gets twice as long as this ack took, because each probe would add to
             # its backlog.
             is_peer_slow = ack_took_s > PROBE_WAIT.first_s / 2 and ack > self._resent_below
@@ -238,7 +241,7 @@ class SendSession:
         if now < self._repeat_at.get(request, -inf):
             return False
         pause_s = ROUND_TRIPS_PER_REPEAT * round_trip_s
-        if request is SendProbe and self.ack_took_s < BACKLOGGED_S:
+        if request is SendProbe and not self._stays_slow:
             pause_s = min(pause_s, MAX_PROBE_PAUSE_S)
         elif request is SendProbe:
             # Each probe costs both nodes a frame. Hundreds of links would keep a slow peer busy with probes alone.
@@ -248,6 +251,11 @@ class SendSession:
         self._repeat_at[request] = now + pause_s
         return True
 
+    @property
+    def _stays_slow(self) -> bool:
+        """Whether a frame that was sent after a late ack was late too. One pause or outage does not cause that."""
+        return self.acked_at - self.ack_took_s >= self._slow_since
+
     def has_spare_capacity(self, now: float) -> bool:
         """Whether the peer keeps up, so that it may be sent a periodic message that nobody waits for.
 
@@ -255,9 +263,8 @@ class SendSession:
         """
         if self.held:
             return now - self.held[0].committed_at < BACKLOGGED_S
-        was_slow = self.ack_took_s >= BACKLOGGED_S and self.acked > self._resent_below
         pause_s = min(ROUND_TRIPS_PER_REPEAT * self.ack_took_s, MAX_SLOW_PEER_PAUSE_S)
-        return not was_slow or now >= self.acked_at + pause_s
+        return not self._stays_slow or now >= self.acked_at + pause_s
 
     def want_probe(self, now: float) -> None:
         """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""

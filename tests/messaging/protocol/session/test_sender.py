@@ -175,24 +175,30 @@ def test_a_peer_that_reads_nothing_gets_few_repetitions_until_it_has_caught_up(
     assert session.may_repeat(40, key)
 
 
-@pytest.mark.parametrize(("took_s", "first_probe_s"), [(0.1, 1), (5, 10), (20, 40), (500, 120)])
-def test_a_slow_peer_is_probed_only_when_it_is_twice_as_late_as_before(session, took_s, first_probe_s):
-    commit(session, now=-took_s)
-    session.receive(0, 2, 0, False)
+def acknowledge_late(session, delays_s):
+    """Exchange one frame for each delay, so that the last ack arrives at time 0."""
+    now = -sum(delays_s)
+    for delay_s in delays_s:
+        sent = commit(session, now=now)
+        now += delay_s
+        session.receive(now, sent.first + 1, 0, False)
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "first_probe_s"), [([25], 1), ([25, 0.5], 1), ([25, 0.5, 25], 1), ([5, 5], 10), ([2, 500], 120)]
+)
+def test_a_peer_that_stays_slow_is_probed_only_when_it_is_twice_as_late_as_before(session, delays_s, first_probe_s):
+    acknowledge_late(session, delays_s)
     commit(session, now=0)
     assert next(now for now in range(1, 200) if session.may_repeat(now, SendProbe)) == first_probe_s
 
 
-@pytest.mark.parametrize(
-    ("took_s", "is_resent", "pause_s"), [(0.5, False, 0), (5, False, 20), (500, False, 120), (500, True, 0)]
-)
-def test_a_slow_peer_has_spare_capacity_four_round_trips_after_its_ack(session, took_s, is_resent, pause_s):
-    commit(session, now=-took_s)
-    assert session.has_spare_capacity(0) is (took_s < 1)
-    if is_resent:
-        session.connected(0)
-    session.receive(0, 2, 0, False)
+@pytest.mark.parametrize(("delays_s", "pause_s"), [([0.5, 0.5], 0), ([500], 0), ([5, 5], 20), ([2, 500], 120)])
+def test_a_peer_that_stays_slow_has_spare_capacity_four_round_trips_after_its_ack(session, delays_s, pause_s):
+    acknowledge_late(session, delays_s)
     assert next(now for now in range(200) if session.has_spare_capacity(now)) == pause_s
+    commit(session, now=200)
+    assert (session.has_spare_capacity(200.5), session.has_spare_capacity(201)) == (True, False)
 
 
 def test_progress_after_a_retransmission_makes_the_wait_200_ms_again(session: SendSession) -> None:
