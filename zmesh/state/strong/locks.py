@@ -39,7 +39,7 @@ from zmesh.state.api.locks import IN_USE, LOCK, TTL_S, Lock, LockSettings, check
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import marking_user_timeout
 from zmesh.state.protocol.kv_store import AgeRange, Delete, Get, KeyValue, Operation, Put, Range, Txn
-from zmesh.state.protocol.lease_clocks import HeldLease
+from zmesh.state.protocol.lease_clocks import RENEWALS, HeldLease
 from zmesh.state.strong.client.held_leases import TICK_S
 from zmesh.state.strong.store import ANSWER_S, RELEASE_S, RESUME_RETRY_S, ChangesGone, StrongStore, change
 
@@ -51,9 +51,9 @@ logger = logging.getLogger("zmesh.strong")
 # A handover key lasts at least this long, and at most twice as long. That outlasts the notices in it.
 HANDOVER_S: Final = 60.0
 LONG_WAIT_S: Final = 30.0  # A wait for a lock is logged after this time. For a candidate in an election, it is normal.
-# A waiter that has twice joined the queue slowly, and lost its lease, takes a lease of this many times that duration,
-# up to the limit. Otherwise, the waiters of a long queue could keep the store too slow for any lease to last.
-TTL_PER_JOIN: Final = 10
+# If the store is too slow for a lock's ttl, a candidate takes a lease of this many times the store's latency, up to the
+# limit. Otherwise, the waiters of a long queue could keep the store too slow for any lease to last.
+TTL_PER_LATENCY: Final = 10
 MAX_STRETCHED_TTL_S: Final = 120.0
 
 
@@ -201,12 +201,12 @@ class LocalLock:
         self._validity_s = settings.validity_s  # The holder trusts the lock for this long after each renewal.
         self._label = settings.label  # This suffix of the key names the candidate, as " PID@MACHINE".
         self._name = describe_lock(self._prefix)
+        # Elections and zmesh's own locks are held for long, so their waits are normal, and their ttl is not stretched.
+        self._is_users_lock = self._prefix.startswith(LOCK)
         # This caches the answer of ``why_denied``.
         self._denial = ""
         # A wait that lasts until this time of the event loop is logged.
         self._long_wait_at: float | None = None
-        # Joining the queue last took this long.
-        self._join_s = 0.0
         self._lost = asyncio.Event()
 
     @property
@@ -251,22 +251,14 @@ class LocalLock:
     async def acquire(self) -> None:
         if self.lease is not None:
             raise UsageError(IN_USE)
-        if self._prefix.startswith(LOCK):
+        if self._is_users_lock:
             self._long_wait_at = asyncio.get_running_loop().time() + LONG_WAIT_S
         try:
             # A timeout of 0 still waits for the store's answer.
             async with asyncio.timeout(self._timeout_s or None):
                 with marking_user_timeout(self._timeout_s):
-                    ttl_s = self._ttl_s
-                    previous_join_s = 0.0
-                    while not await self._queue_and_wait(ttl_s):
-                        # The lease has expired during the wait, and the position in the queue with it. Queue again.
+                    while not await self._queue_and_wait():
                         await self.release()
-                        if self._prefix.startswith(LOCK):
-                            # A single slow join may be a stall of this process.
-                            join_s = min(self._join_s, previous_join_s)
-                            previous_join_s = self._join_s
-                            ttl_s = max(self._ttl_s, min(TTL_PER_JOIN * join_s, MAX_STRETCHED_TTL_S))
         except TimeoutError:
             reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()
@@ -275,15 +267,29 @@ class LocalLock:
             await self.release()
             raise
 
-    async def _queue_and_wait(self, ttl_s: float) -> bool:
-        """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
+    def _sustainable_ttl_s(self, ttl_s: float) -> float:
+        """Return ``ttl_s`` if the store is quick enough to keep such a lease alive, and otherwise a longer time."""
+        latency_s = self._store.held_leases.renewal_s
+        if not self._is_users_lock or ttl_s >= RENEWALS * latency_s:
+            return ttl_s
+        return max(ttl_s, min(TTL_PER_LATENCY * latency_s, MAX_STRETCHED_TTL_S))
+
+    async def _queue_and_wait(self) -> bool:
+        """Queue for the lock, and wait until it is free.
+
+        Returns False if the candidate must queue again, because its lease has expired, or would expire under the lock.
+        """
         self._lost = asyncio.Event()
         self._adopted_key = ""
 
         # Enter the queue, by writing a key with a new lease.
         async with self._store.lock_queue_slot(ANSWER_S):
-            began = self.clock()
+            ttl_s = self._sustainable_ttl_s(self._ttl_s)
+            asked_at = self.clock()
             lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
+            if self._is_users_lock:
+                # Renewals alone would miss leases that expire, or are revoked, before their first one.
+                self._store.held_leases.record_latency(asked_at)
             self.lease = lease
             lease.is_queued = True
             txn = enter(self._prefix, self.lease.lease_id, self._value, self._label)
@@ -296,8 +302,6 @@ class LocalLock:
                 self.fencing_token = (await self._store.transact(txn, ANSWER_S)).revision
             except LeaseGone:
                 return False
-            finally:
-                self._join_s = self.clock() - began
 
         # Wait until no older key is left. A predecessor may give up without ever holding the lock, hence the loop.
         own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
@@ -314,6 +318,8 @@ class LocalLock:
             if self._lost.is_set() or not is_in_queue:
                 return False
             if predecessor is None:
+                if self._sustainable_ttl_s(ttl_s) > ttl_s:
+                    return False
                 self._begin_to_hold(lease, key)
                 return True
             if self._timeout_s == 0:
@@ -377,7 +383,7 @@ class LocalLock:
                 pid, _, machine = label.partition("@")
                 return f"{self._name} is held by the process {pid} on the machine {machine}"
             # A stored lock whose key has no label names only the node, in its value.
-            if first.value and self._prefix.startswith(LOCK):
+            if first.value and self._is_users_lock:
                 node_id = first.value.decode(errors="replace")
                 return f"{self._name} is held by the node {node_id}, or by one of its clients"
         return f"the holder of {self._name} is not known"

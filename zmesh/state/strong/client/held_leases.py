@@ -102,7 +102,7 @@ class HeldLeases:
         self._measure_from = -inf
         # The recent renewals took this long, oldest first.
         self._durations_s = deque([0.0] * LATENCY_SAMPLES, LATENCY_SAMPLES)
-        # The coordinator reads this estimate of their latency, to choose the validity of its leases.
+        # From this estimate of their latency, locks choose their ttl, and the coordinator the validity of its leases.
         self.renewal_s = 0.0
 
     def __len__(self) -> int:
@@ -163,6 +163,19 @@ class HeldLeases:
     def record_outage(self, seen_at: float) -> None:
         """Keep the renewals that were open at ``seen_at``, when the store had no leader, from counting as slow."""
         self._measure_from = max(self._measure_from, seen_at)
+
+    def record_latency(self, asked_at: float) -> None:
+        """Update ``renewal_s`` with a request for a lease, or for its renewal, that was answered just now."""
+        if asked_at < self._measure_from:
+            return  # Requests that have waited for the same outage count only once.
+        self._measure_from = self._clock()
+        self._durations_s.append(self._measure_from - asked_at)
+        # Only two slow requests in a row count, because a silent outage delays just one. Two quick ones in a row
+        # lower the estimate at once, because long leases are seldom renewed.
+        # For example, the durations 1, 1, 9, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
+        sustained_s = max(min(pair) for pair in pairwise(self._durations_s))
+        *_, previous_s, latest_s = self._durations_s
+        self.renewal_s = min(sustained_s, max(previous_s, latest_s))
 
     async def _renewal_loop(self) -> None:
         """Renew the leases that are due, and drop those that have expired, for as long as any is held."""
@@ -275,17 +288,7 @@ class HeldLeases:
             self._failure = error
             return  # The renewal is retried until the lease expires.
         self._failure = None
-
-        # Update the estimate of the latency. Renewals that have waited for the same outage count only once.
-        if asked_at >= self._measure_from:
-            self._measure_from = self._clock()
-            self._durations_s.append(self._measure_from - asked_at)
-            # Only two slow renewals in a row count, because a silent outage delays just one. Two quick ones in a row
-            # lower the estimate at once, because long leases are seldom renewed.
-            # For example, the durations 1, 1, 9, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
-            sustained_s = max(min(pair) for pair in pairwise(self._durations_s))
-            *_, previous_s, latest_s = self._durations_s
-            self.renewal_s = min(sustained_s, max(previous_s, latest_s))
+        self.record_latency(asked_at)
 
         for lease_id in renewed:
             if lease_id in self._held:
