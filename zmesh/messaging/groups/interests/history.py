@@ -141,7 +141,7 @@ class FrameHistory:
         self._newer_since = -inf
         # While a rotation waits for ``publications`` to reach all members, this is the end of that wait.
         self._keep_until: float | None = None
-        # No segment is dropped for its age before this time, because an invited node may still need it.
+        # No segment is dropped for its age before this time, because a late subscriber may still need it.
         self._awaited_until = -inf
 
     def add(self, frame: HeldFrame) -> None:
@@ -178,8 +178,11 @@ class FrameHistory:
         ``is_awaited`` tells whether a node is about to catch up. That may take minutes under overload, so frames are
         then dropped only to make room, and not for their age.
         """
-        if now >= self._rotate_at and self._keep_until is None and is_awaited():
-            self._awaited_until = now + self._segment_s
+        if now >= self._rotate_at and self._keep_until is None:
+            # Overload slows the gossip that brings subscriptions by the same factor.
+            is_young = now < self._newer_since + self._segment_s * self._timers.slowdown
+            if is_young or is_awaited():
+                self._awaited_until = now + self._segment_s
         if now >= self._rotate_at:
             self.is_full = False
             self._rotate(now)
@@ -194,8 +197,7 @@ class FrameHistory:
             return self._keep_until
         if not (self._newer.frames or self._older.frames):
             return inf
-        # Overload slows the gossip that brings subscriptions by the same factor.
-        return max(self._newer_since + self._segment_s * self._timers.slowdown, self._awaited_until)
+        return max(self._newer_since + self._segment_s, self._awaited_until)
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
