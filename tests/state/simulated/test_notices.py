@@ -431,7 +431,7 @@ async def test_lost_writer_affects_only_its_own_keys_and_only_for_30_s(mesh: Dir
         await put(reader, "", key)
     assert mesh.now - written_at < 0.1
     for access in (get(reader), reader.call(reader.network.state.delete, "route")):
-        with pytest.raises(MinorityPartition, match="'route' was written by writer"):
+        with pytest.raises(MinorityPartition, match=r"'route' was written by writer.*start or reconnect"):
             await access
     assert "route" in await reader.call(reader.network.state.keys)
     await asyncio.sleep(written_at + NOTICE_S - 6 - mesh.now)
@@ -467,7 +467,7 @@ async def test_default_read_waits_up_to_30_s_for_a_writer_that_is_only_slow(mesh
     if fails_after_s is None:
         assert await read == "new"
     else:
-        with pytest.raises(MinorityPartition, match=f"within {fails_after_s:g} s"):
+        with pytest.raises(MinorityPartition, match=f"within {fails_after_s:g} s: that node is up"):
             await read
     assert waited_s == pytest.approx(fails_after_s or delay_s, abs=0.1)
 

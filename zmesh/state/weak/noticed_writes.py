@@ -120,11 +120,7 @@ class NoticedWrites:
                 wait_s = self._wait_s(required, timeout_s)
                 deadline = began_at + wait_s
                 if now >= deadline:
-                    raise MinorityPartition(
-                        f"{key!r} was written by {self._node_of(required[0])}, and that write did not arrive within "
-                        f"{wait_s:g} s: start or reconnect that node. Reads return the older value again "
-                        f"{NOTICE_S:g} s after the write"
-                    )
+                    raise self._overdue_error(key, required[0], wait_s)
             else:
                 deadline = max(self._give_up_at(notice, timeout_s) for notice in missing)
                 if now >= deadline:
@@ -147,6 +143,16 @@ class NoticedWrites:
         if isinstance(timeout_s, DefaultTimeout) and all(self._is_up(self._node_of(each)) for each in required):
             return NOTICE_S
         return timeout_s
+
+    def _overdue_error(self, key: str, notice: KnownNotice, waited_s: float) -> MinorityPartition:
+        writer = self._node_of(notice)
+        remedy = "start or reconnect that node"
+        if self._is_up(writer):
+            remedy = "that node is up, so look for overload or a slow disk with 'zmesh doctor'"
+        return MinorityPartition(
+            f"{key!r} was written by {writer}, and that write did not arrive within {waited_s:g} s: {remedy}. Reads "
+            f"return the older value again {NOTICE_S:g} s after the write"
+        )
 
     def _ask_writers(self, notices: list[KnownNotice]) -> None:
         for notice in notices:
