@@ -241,9 +241,7 @@ def _enforced_text(status: PolicyStatus) -> str:
 
 def _fields(status: PolicyStatus) -> dict[str, object]:
     fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
-    # Scripts may read the field ``enforces``, which is true of every node.
-    nodes = [{**node, "enforces": True} for node in fields["nodes"]]
-    return {**fields, "nodes": nodes, "missing": status.missing}
+    return {**fields, "missing": status.missing}
 
 
 # -- the refusals of a dry run -----------------------------------------------------------------------------------------
