@@ -282,24 +282,10 @@ class LocalLock:
         self._lost = asyncio.Event()
         self._adopted_key = ""
 
-        # Enter the queue, by writing a key with a new lease.
         async with self._store.lock_queue_slot(ANSWER_S):
             ttl_s = self._sustainable_ttl_s(self._ttl_s)
-            asked_at = self.clock()
-            lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
-            if self._is_users_lock:
-                # Renewals alone would miss leases that expire, or are revoked, before their first one.
-                self._store.held_leases.record_latency(asked_at)
-            self.lease = lease
-            lease.is_queued = True
-            txn = enter(self._prefix, self.lease.lease_id, self._value, self._label)
-            key = key_of(self._prefix, lease.lease_id, self._label)
-            if self._replaces.startswith(self._prefix):
-                txn = Txn((), (Delete(self._replaces), *txn.then))
-            if self._on_queueing is not None:
-                self._on_queueing(key)
             try:
-                self.fencing_token = (await self._store.transact(txn, ANSWER_S)).revision
+                lease, key = await self._enter_queue(ttl_s)
             except LeaseGone:
                 return False
 
@@ -325,6 +311,24 @@ class LocalLock:
             if self._timeout_s == 0:
                 raise TimeoutError
             await self._wait_for_predecessor(predecessor.key, revision + 1)
+
+    async def _enter_queue(self, ttl_s: float) -> tuple[HeldLease, str]:
+        """Write this candidate's key with a new lease, and return both. Raises ``LeaseGone``."""
+        asked_at = self.clock()
+        lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
+        self.lease = lease
+        lease.is_queued = True
+        if self._is_users_lock:
+            # Renewals alone would miss leases that expire, or are revoked, before their first one.
+            self._store.held_leases.record_latency(asked_at)
+        txn = enter(self._prefix, lease.lease_id, self._value, self._label)
+        key = key_of(self._prefix, lease.lease_id, self._label)
+        if self._replaces.startswith(self._prefix):
+            txn = Txn((), (Delete(self._replaces), *txn.then))
+        if self._on_queueing is not None:
+            self._on_queueing(key)
+        self.fencing_token = (await self._store.transact(txn, ANSWER_S)).revision
+        return lease, key
 
     async def _wait_for_overdue_renewal(self, lease: HeldLease) -> None:
         """Wait until the lease is either renewed or lost."""
