@@ -188,7 +188,6 @@ def node(channel: Channel, job: Job) -> None:
     """Run ``zmesh-node`` as a machine of its own. The first one serves the gateway."""
     from zmesh.tools.start import zmesh_node
     from zmesh.transport.connections import NodeTransports
-    from zmesh.transport.zeromq import BLOCK_STEP
 
     @zmesh.lifespan
     async def lifespan(network: zmesh.AgentNetwork) -> AsyncIterator[None]:
@@ -198,9 +197,7 @@ def node(channel: Channel, job: Job) -> None:
         yield
 
     globals()["lifespan"] = lifespan
-    # With a fixed port, the node runs its Raft replica itself. The CPU time of a separate store node would not count.
-    port = int(job.address) + BLOCK_STEP * (1 + job.number)
-    sys.argv[1:] = ["--name", f"machine-{job.number}", "--listen", f"tcp://{separate_machines()}:{port}"]
+    sys.argv[1:] = ["--name", f"machine-{job.number}", "--listen", f"tcp://{separate_machines()}:0"]
     sys.argv += ["--agent", f"{__name__}:lifespan", "--log-level", "error"]
     if job.number == 0:
         sys.argv += ["--http", f"127.0.0.1:{job.address}", "--zmq", str(int(job.address) + 1)]
@@ -210,5 +207,10 @@ def node(channel: Channel, job: Job) -> None:
         options["uses_unix"] = False
         return NodeTransports(*arguments, **options)
 
-    with patch("zmesh.node.real_environment.NodeTransports", without_unix), patch("sys.stdout", None):
+    with (
+        patch("zmesh.node.real_environment.NodeTransports", without_unix),
+        # The node runs its Raft replica itself, because the CPU time of a separate store node would not count.
+        patch("zmesh.tools.store_process.StoreProcess.run"),
+        patch("sys.stdout", None),
+    ):
         sys.exit(zmesh_node())
