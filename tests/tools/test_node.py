@@ -868,7 +868,4 @@ def test_a_clock_that_is_two_days_behind_is_named(tmp_path: Path) -> None:
     with node_here(home, "--name", "first") as first:
         join = first.invite()
         with start_moved(tmp_path / "second", -48 * HOUR_S, "--name", "second", "--join", join) as second:
-            code, errors = second.wait()
-    assert code == 3
-    assert "clock" in errors
-    assert errors.count("\n") == 1
+            assert "is not valid for another" in second.event("waiting_for_clock")["text"]

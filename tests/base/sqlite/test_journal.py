@@ -8,6 +8,8 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from queue import SimpleQueue
+from unittest.mock import patch
 
 import pytest
 
@@ -345,10 +347,30 @@ def test_a_directory_that_is_missing_is_named(tmp_path: Path) -> None:
 # -- what may wait -----------------------------------------------------------------------------------------------------
 
 
+class WatchedQueue(SimpleQueue):
+    """A journal's queue that knows whether its reader waits for more."""
+
+    added = taken = taken_before_wait = 0
+
+    def put(self, task):
+        self.added += 1
+        super().put(task)
+
+    def get(self, timeout=None):
+        if timeout != 0:
+            self.taken_before_wait = self.taken
+        task = super().get(timeout=timeout)
+        self.taken += 1
+        return task
+
+    def is_awaited(self):
+        return self.taken_before_wait == self.added
+
+
 def commits_for(path: Path, count: int) -> int:
     """How many commits it takes to store messages one after the other, each of which is done when it is stored."""
     results = Told()
-    with opened(path) as journal:
+    with patch.object(journals, "SimpleQueue", WatchedQueue), opened(path) as journal:
         outbox = OutboxTable(journal)
         settle(journal)
         before = journal.commits
@@ -357,7 +379,7 @@ def commits_for(path: Path, count: int) -> int:
             outbox.append([span], results)
             until(lambda number=number: len(results.values) == number)
             outbox.delete([span])
-            until(lambda: journal.queue.empty())  # the journal has taken it up
+            until(journal.queue.is_awaited)
         commits = journal.commits - before
         assert numbers_of(journal) == [], "all are deleted once something else is asked for"
     return commits
@@ -376,7 +398,7 @@ def test_a_deletion_goes_with_what_is_stored_next(tmp_path: Path, monkeypatch: p
 @pytest.mark.ablation
 def test_without_waiting_it_takes_a_commit_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "IDLE_S", -1.0)
-    assert commits_for(tmp_path / "j", 20) > 30
+    assert commits_for(tmp_path / "j", 20) == 40
 
 
 def test_a_task_that_may_wait_is_done_when_no_other_comes(tmp_path: Path) -> None:

@@ -109,7 +109,9 @@ from zmesh.{module} import {owner}
 
 def block(*_, **__):
     print("blocked", flush=True)
-    time.sleep(600)
+    # If a signal arrives just before a system call, Python handles it only after that call.
+    while True:
+        time.sleep(0.1)
 
 async def main():
     async with zmesh.AgentNetwork():

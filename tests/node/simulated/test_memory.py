@@ -18,6 +18,7 @@ SETTLE_S = 35.0  # until a departed node is forgotten, and its session in the Ra
 # These have limits that so few operations do not reach.
 OF_WRITES = {"Log._payloads", "EventHistory._events"}
 OF_DEPARTED_NODES = {
+    "AgentNames._former",
     "EndedSessions._received",
     "EndedSessions._sent",
     "View.members",
