@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from random import Random
+from types import FrameType
 from typing import Any, NamedTuple
 
 from tests.patterns.checkers.invariants import PATIENCE_S, Invariant, fail, require, require_equal
@@ -295,8 +296,12 @@ def _interrupt(name: str, call: Callable[[], object], random: Random) -> None:
     error_type = random.choice([KeyboardInterrupt, SystemExit])
     has_raised = False
 
-    def handle(*_: object) -> None:
+    def handle(_signum: int, frame: FrameType | None) -> None:
         nonlocal has_raised
+        # To build a traceback, pyzmq's abi3 wheel evaluates a line of Python, and discards any exception from that.
+        if not has_raised and frame is not None and frame.f_code.co_filename.endswith("_zmq.py"):
+            signal.setitimer(signal.ITIMER_REAL, 0.0002, PATIENCE_S)
+            return
         require(not has_raised, Invariant.SHUTDOWN, f"{name} has swallowed {error_type.__name__}, or hangs after it")
         has_raised = True
         raise error_type
