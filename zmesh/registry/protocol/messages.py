@@ -147,10 +147,12 @@ class ViewRequest(Struct, array_like=True, frozen=True, tag=39):
     digest: Unsigned
     # The sender introduces itself if the receiver may not know it.
     alive: Alive | None = None
+    # In a wide view, these are the tokens of the sender's statements, for a receiver that does not know the digest.
+    tokens: Annotated[tuple[Unsigned, ...], Meta(max_length=MAX_STATEMENTS)] = ()
 
 
 class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
-    """The difference between the view ``base`` (0: an empty one) and the view ``digest``.
+    """The difference between the view ``base`` (0: an unknown one) and the view ``digest``.
 
     If both are 0, the update describes no view, and only tells its receiver of the departures in ``gone``.
     """

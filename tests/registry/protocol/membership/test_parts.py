@@ -430,7 +430,8 @@ def test_an_earlier_view_that_is_announced_after_so_long_is_pulled() -> None:
     assert sent(machine.receive(0.2, "n1", ViewNotice(before, 20))) == []
     for now in (1.0, 1.9):
         machine.handle_timeout(now)
-    assert sent(machine.receive(2.2, "n1", ViewNotice(before, 20))) == [ViewRequest(after)]
+    (request,) = sent(machine.receive(2.2, "n1", ViewNotice(before, 20)))
+    assert (type(request), request.digest) == (ViewRequest, after)
 
 
 def sent(effects: Sequence[MembershipEffect]) -> list[MembershipMessage]:
