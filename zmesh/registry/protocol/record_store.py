@@ -35,6 +35,9 @@ from zmesh.registry.protocol.view import FOREVER, MembershipState, NodeKind, kin
 HASH_BYTES: Final = 16
 # At most this many records are requested at once, which limits the memory that they need.
 MAX_ASKED: Final = 64
+# In a wide view, a node whose neighbours are slow turns to at most this many owners at once. Otherwise, all nodes would
+# connect to each other under overload.
+MAX_ASKED_OWNERS: Final = 2
 # At most this many members wait here for a record that is being fetched. Others are told that it is missing.
 MAX_WAITING: Final = 16
 # An answer is sent as soon as it reaches this size. A single record may be larger.
@@ -227,13 +230,18 @@ class RecordStore:
     def choose_source(self, node_id: str, want: MissingRecord) -> str:
         """Choose whom to ask for a record: first the node that reported it, then its owner or a random neighbour."""
         state = self.state
+        can_ask_source = want.source in state.view.members and want.source != state.own.node_id
+        first = want.source if can_ask_source else node_id
         if want.attempt == 0:
-            can_ask_source = want.source in state.view.members and want.source != state.own.node_id
-            return want.source if can_ask_source else node_id
-        # The owner gets the odd attempts. In a wide view its first is skipped: everybody would have to connect to it.
-        skips_owner = want.attempt == 1 and not state.view.is_small_mesh
-        asks_owner = want.attempt % 2 == 1 and not skips_owner
+            return first
+        # The owner gets the odd attempts. In a wide view, that takes a new connection, so its first attempt is skipped.
+        asks_owner = want.attempt % 2 == 1
+        if asks_owner and not state.view.is_small_mesh:
+            asks_owner = want.attempt > 1 and (first == node_id or self._count_asked_owners() < MAX_ASKED_OWNERS)
         return node_id if asks_owner else state.random.choice(state.view.neighbours(state.own.node_id))
+
+    def _count_asked_owners(self) -> int:
+        return sum(1 for node_id in self._asked if self.wants[node_id].asked == node_id)
 
     def handle_timeout(self) -> None:
         """Forward the collected records, and request overdue ones from other nodes."""

@@ -26,7 +26,7 @@ from zmesh.registry.protocol.messages import (
     ViewUpdate,
     signed,
 )
-from zmesh.registry.protocol.record_store import MAX_ASKED, MAX_WAITING, RecordStore, record_hash_of
+from zmesh.registry.protocol.record_store import MAX_ASKED, MAX_ASKED_OWNERS, MAX_WAITING, RecordStore, record_hash_of
 from zmesh.testing.conditions import LAN, Conditions
 from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
@@ -123,6 +123,14 @@ def test_without_an_answer_others_are_asked_with_backoff() -> None:
     first = fetches(pair.wait(100.0))
     assert 3 <= len(first) <= 6
     assert [target for target, _ in first][::2] == ["n2"] * len(first[::2])
+
+
+def test_in_a_wide_view_few_owners_are_asked_at_once() -> None:
+    pair = Pair(others=200)
+    pair.tell(*(alive(f"n{number}", NEW, 2) for number in range(2, 60)))
+    neighbours = pair.machine.view.neighbours("n0")
+    asked = [target for target, _ in fetches(pair.wait(20.0))]
+    assert 0 < len(set(asked) - set(neighbours)) <= MAX_ASKED_OWNERS
 
 
 def test_what_is_not_what_its_node_signed_is_dropped() -> None:
