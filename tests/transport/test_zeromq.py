@@ -176,7 +176,7 @@ def test_every_port_asks_zap_and_no_peer_can_make_a_socket_keep_data_without_a_l
         for each in (*servers, client):
             options = (zmq.MECHANISM, zmq.TCP_KEEPALIVE, zmq.TCP_MAXRT, zmq.RCVHWM, zmq.LINGER)
             assert [each.getsockopt(option) for option in options] == [zmq.CURVE, 1, UNACKED_MS, 0, 0]
-        assert [each.getsockopt(zmq.HANDSHAKE_IVL) for each in (*servers, client)] == [12_000] * 5
+        assert [each.getsockopt(zmq.HANDSHAKE_IVL) for each in (*servers, client)] == [120_000] * 5
 
 
 def test_a_port_that_is_taken_is_named(identity: Identity, tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.base.system import has_hung_up
 from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
-from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
+from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DIRECT, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
 # Admissions are rechecked in rounds, at this interval. Each round covers about a tenth of the connections.
 RECHECK_S: Final = 1.0
@@ -68,7 +68,7 @@ class ZapClient:
         self._waiting[number] = answered
         _, _, data_domain, _ = ZAP_DOMAINS
         # ZeroMQ RFC 27 defines these frames. The two empty ones are the delimiter and the routing id.
-        question = (b"", ZAP_VERSION, number, data_domain.encode(), address.encode(), b"", b"CURVE", public_key)
+        question = (b"", ZAP_VERSION, number, data_domain.encode(), address.encode(), ZAP_DIRECT, b"CURVE", public_key)
         self._socket.send_multipart(question, NOBLOCK)
         # Schedule a read, because the send may have consumed the socket's edge-triggered event.
         self._loop.call_soon(self._read)

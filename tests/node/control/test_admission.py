@@ -198,7 +198,7 @@ def say_nothing(*clients: tuple[str, int]) -> None:
 
 @pytest.fixture
 def short_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.transport.zeromq.MIN_HANDSHAKE_MS", 3000)
+    monkeypatch.setattr("zmesh.transport.zeromq.HANDSHAKE_TIMEOUT_S", 3)
 
 
 @pytest.mark.slow
@@ -220,7 +220,7 @@ def test_a_silent_client_is_reported_if_no_node_was_at_its_address(
 @pytest.mark.ablation
 @pytest.mark.slow
 def test_without_the_list_of_admitted_addresses_members_would_be_reported(
-    pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
+    short_handshakes: None, pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ablation."""
     monkeypatch.setattr(admission, "QUIET_S", 0.1)
@@ -233,10 +233,7 @@ def test_without_the_list_of_admitted_addresses_members_would_be_reported(
 
 
 @pytest.mark.parametrize("until", ["refused", pytest.param("reported", marks=pytest.mark.slow)])
-def test_an_unknown_key_is_refused_on_the_members_ports(
-    mesh: Mesh, until: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admission, "CONTROL_HOLD_S", 0.0)
+def test_an_unknown_key_is_refused_on_the_members_ports(mesh: Mesh, until: str) -> None:
     with (
         Node(mesh.identity("a"), timings=replace(PATIENT, least_wait_s=0.0)) as a,
         client(NodeKeys.generate(), a.identity.curve_public, a.port + 1) as dealer,

@@ -15,7 +15,7 @@ from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until
 from zmesh.base.config import Timings
 from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage, lateness_cause
 from zmesh.base.system import run_queue_waits
-from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
+from zmesh.node.control.connections import CONNECT_TIMEOUT_S, SLOW_HANDSHAKE_S, ControlLinks, Reactor
 from zmesh.node.control.dilated_clock import DEFER_S, DilatedClock, Lateness, OverloadReporter
 from zmesh.registry.protocol.self_state import HeartbeatSender
 from zmesh.transport.interfaces import ControlAddress
@@ -192,7 +192,8 @@ def test_an_overloaded_node_lists_the_problem(tmp_path: Path, monkeypatch: pytes
         wait_for(lambda: "overloaded" in [each.kind for each in busy.plane.problems()], "it reports the overload")
 
 
-def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: Path, is_closed: bool) -> None:
     identity = Mesh(tmp_path, "lab").identity("a")
     down: list[str] = []
     now = 0.0
@@ -211,9 +212,12 @@ def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: 
             now += CONNECT_TIMEOUT_S
             assert (links.reconcile(), down) == (False, [])
             listener.settimeout(PATIENCE_S)
-            listener.accept()[0].close()
-            wait_for(lambda: not is_shaking_hands(), "the handshake has failed")
-            assert (links.reconcile(), down) == (False, ["b"])
+            if is_closed:
+                listener.accept()[0].close()
+                wait_for(lambda: not is_shaking_hands(), "the handshake has failed")
+            else:
+                now = SLOW_HANDSHAKE_S
+            assert (links.reconcile(), down, is_shaking_hands()) == (False, ["b"], False)
         finally:
             links.close_all(flush=False)
 

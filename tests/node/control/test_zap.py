@@ -16,7 +16,6 @@ from zmesh.base.incidents import UNKNOWN, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, Contact
 from zmesh.node.control.admission import (
-    CONTROL_HOLD_S,
     HOLD_S,
     MAX_ADDRESSES,
     MAX_DEFERRED_REPORTS,
@@ -32,7 +31,17 @@ from zmesh.node.control.connections import Reactor
 from zmesh.security.crypto.certificates import Verifier
 from zmesh.security.crypto.keys import NodeKeys, z85_decode, z85_encode
 from zmesh.security.protocol.chains import CertificateRefused
-from zmesh.transport.zeromq import OK, REFUSED, RETRY, ZAP_DOMAINS, ZAP_ENDPOINT, MonitorEvent, has_input
+from zmesh.transport.zeromq import (
+    HANDSHAKE_TIMEOUT_S,
+    OK,
+    REFUSED,
+    RETRY,
+    ZAP_DIRECT,
+    ZAP_DOMAINS,
+    ZAP_ENDPOINT,
+    MonitorEvent,
+    has_input,
+)
 
 INTRODUCTION, CONTROL, DATA, PUBLISH = ZAP_DOMAINS
 # only named in requests
@@ -41,7 +50,7 @@ ELSEWHERE = "192.0.2.2"
 
 
 class Gate:
-    """A ZAP handler with its allow list, and a socket that asks it as libzmq does."""
+    """A ZAP handler with its allow list, and a socket that asks it. libzmq's requests have no identity."""
 
     def __init__(self, home, **waits):
         self.mesh = Mesh(home, "lab")
@@ -68,9 +77,9 @@ class Gate:
         self.allowed.admit(*self.certified(name, key))
         return self.allowed.by_name(name).curve_public
 
-    def send(self, *credentials, domain=DATA, address=HERE, mechanism=b"CURVE", version=b"1.0"):
+    def send(self, *credentials, domain=DATA, address=HERE, mechanism=b"CURVE", version=b"1.0", identity=ZAP_DIRECT):
         self._asking.send_multipart(
-            [b"", version, b"1", domain.encode(), address.encode(), b"", mechanism, *credentials]
+            [b"", version, b"1", domain.encode(), address.encode(), identity, mechanism, *credentials]
         )
 
     def ask(self, key, **request):
@@ -176,7 +185,7 @@ def test_any_key_may_introduce_itself_and_only_admitted_keys_may_use_the_other_p
         assert gate.ask(key, domain=INTRODUCTION) == [(OK, key.decode())]
     for domain in (CONTROL, DATA, PUBLISH):
         assert (gate.ask(known, domain=domain), gate.ask(unknown, domain=domain)) == ([(OK, "b")], [])
-    assert (gate.reconcile(HOLD_S), gate.reconcile(CONTROL_HOLD_S)) == ([(RETRY, "")] * 2, [(RETRY, "")])
+    assert gate.reconcile(HOLD_S) == [(RETRY, "")] * 3
     assert (gate.zap.accepted, gate.zap.refused) == (5, 3)
 
 
@@ -219,6 +228,36 @@ def test_the_request_of_an_unknown_key_is_held_until_the_key_is_admitted_or_the_
     gate.allowed.admit(*coming)
     assert gate.answers() == [(OK, "b")]
     assert (gate.reconcile(HOLD_S), gate.reconcile(2 * HOLD_S)) == ([(RETRY, "")], [])
+
+
+@pytest.mark.parametrize("domain", [CONTROL, DATA, PUBLISH])
+@pytest.mark.parametrize("why", ["unknown", "revoked", "expired"])
+def test_a_refused_zeromq_client_is_accepted_as_soon_as_its_key_is_valid(gate, domain, why):
+    coming = gate.certified("b")
+    valid_ms = gate.now_ms
+    if why != "unknown":
+        gate.allowed.admit(*coming)
+    if why == "revoked":
+        gate.allowed.expel("b", "revoked")
+    if why == "expired":
+        gate.now_ms = coming[0].not_after_ms + 1
+    for now in (0.0, 10.0):
+        assert gate.reconcile(now) + gate.ask(coming[0].curve_public, domain=domain, identity=b"") == []
+    assert gate.reconcile(10.0 + HANDSHAKE_TIMEOUT_S - 1) == []
+    assert gate.zap.refused == 2
+    gate.now_ms = valid_ms
+    if why == "expired":
+        gate.zap.reconcile()
+    else:
+        gate.allowed.admit(*coming)
+    assert gate.answers() == [(OK, "b")]
+
+
+def test_a_refused_zeromq_client_is_forgotten_when_its_handshake_has_timed_out(gate):
+    coming = gate.certified("b")
+    assert gate.ask(coming[0].curve_public, identity=b"") + gate.reconcile(HANDSHAKE_TIMEOUT_S) == []
+    gate.allowed.admit(*coming)
+    assert gate.answers() == []
 
 
 def test_a_held_request_is_not_admitted_by_an_expired_certificate(gate):

@@ -25,10 +25,12 @@ from zmesh.security.crypto.certificates import VerifiedCertificate, Verifier
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.security.protocol.chains import CertificateRefused, RefusalReason
 from zmesh.transport.zeromq import (
+    HANDSHAKE_TIMEOUT_S,
     OK,
     REFUSED,
     RETRY,
     SNDMORE_NOBLOCK,
+    ZAP_DIRECT,
     ZAP_DOMAINS,
     ZAP_ENDPOINT,
     ZAP_VERSION,
@@ -167,19 +169,16 @@ VERSION_FRAME: Final = 2
 REQUEST_ID_FRAME: Final = 3
 DOMAIN_FRAME: Final = 4
 ADDRESS_FRAME: Final = 5
+IDENTITY_FRAME: Final = 6
 MECHANISM_FRAME: Final = 7
 KEY_FRAME: Final = 8
 KEY_BYTES: Final = 32
 # A request's domain says to which of the node's sockets the client has connected.
 INTRODUCTION_DOMAIN: Final = ZAP_DOMAINS[0]
-CONTROL_DOMAIN: Final = ZAP_DOMAINS[1]
 
-# A client that ZAP tells to try again only does so after 3 s, when its CURVE handshake times out (libzmq 4.3.5). An
-# unknown node may be admitted sooner than that. So its request is held for this long, and then until the next
-# ``reconcile``.
+# An unknown node may be admitted in a moment. So its request is held for this long, and then until the next
+# ``reconcile``, before it counts as refused.
 HOLD_S: Final = 1.0
-# The control port holds requests for longer, because its CURVE handshakes may take 12 s.
-CONTROL_HOLD_S: Final = 10.0
 MAX_HELD: Final = 1024
 # An unknown key is reported only after this time, because it may belong to a member that has just joined. Three *view
 # leaders* collect joins, and announce them in the next membership view. The time covers their longest wait for more
@@ -189,8 +188,6 @@ MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
 
 
-# libzmq identifies a request by its routing id and its request id.
-_RequestIds = tuple[bytes, bytes]
 # An answer consists of a status and a User-Id.
 _Verdict = tuple[bytes, bytes]
 
@@ -203,13 +200,17 @@ class _Stranger(Struct, frozen=True):
     address: str
 
 
-class _HeldRequest(Struct, frozen=True):
-    """A ZAP request that is not answered yet."""
+class _Request(Struct, frozen=True):
+    """A client's request to connect. ``key`` is in Z85, and empty if the client does not use CURVE."""
 
-    until: float
-    request: _RequestIds
-    key: bytes
+    arrived_at: float
+    routing_id: bytes
+    request_id: bytes
+    domain: str
     address: str
+    key: bytes
+    # The client uses TLS or a Unix socket, and not ZeroMQ.
+    is_direct: bool
 
 
 @lru_cache(maxsize=MAX_STRANGERS)
@@ -229,6 +230,9 @@ class ZapHandler:
 
     A *stranger* is a client whose key is not in the ``AllowList``. It may be a new member that this node has not heard
     of yet. So its request is *held*: the answer waits until the key is admitted, or until a timeout.
+
+    After a temporary refusal, libzmq 4.3.5 would try again only when the handshake has timed out, which takes minutes.
+    So such a request is *parked* instead: it gets no answer, unless its key is admitted in that time.
     """
 
     def __init__(
@@ -254,7 +258,9 @@ class ZapHandler:
         self._clock = clock
         # Unknown clients are indexed by their keys. Both they and the held requests are in order of arrival.
         self.strangers: dict[bytes, _Stranger] = {}
-        self._held: list[_HeldRequest] = []
+        self._held: list[_Request] = []
+        # A node has one connection to each socket, so only the last request with each key and domain is kept.
+        self._parked: BoundedTable[tuple[bytes, str], _Request] = BoundedTable(MAX_HELD)
         # Clients were accepted from these addresses, the most recent last.
         self._accepted_addresses: BoundedTable[str, None] = BoundedTable(MAX_ADDRESSES)
         self._addresses_by_key: dict[bytes, set[str]] = {}
@@ -287,17 +293,30 @@ class ZapHandler:
             frames = self.socket.recv_multipart()
             # The request for a client without CURVE may lack the last frame, which is the key.
             if len(frames) >= REQUEST_FRAMES - 1 and frames[VERSION_FRAME] == ZAP_VERSION:
-                answer = self._decide(frames)
-                if answer is not None:
-                    self._answer((frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME]), *answer)
+                request = self._parse(frames)
+                verdict = self._decide(request)
+                if verdict is not None:
+                    self._answer(request, *verdict)
 
-    def _decide(self, frames: list[bytes]) -> _Verdict | None:
+    def _parse(self, frames: list[bytes]) -> _Request:
+        has_key = len(frames) == REQUEST_FRAMES and len(frames[KEY_FRAME]) == KEY_BYTES
+        return _Request(
+            arrived_at=self._clock(),
+            routing_id=frames[ROUTING_ID_FRAME],
+            request_id=frames[REQUEST_ID_FRAME],
+            domain=frames[DOMAIN_FRAME].decode("utf-8", "replace"),
+            # A dual-stack socket reports IPv4 addresses with this prefix.
+            address=frames[ADDRESS_FRAME].decode("utf-8", "replace").removeprefix("::ffff:"),
+            key=_in_z85(frames[KEY_FRAME]) if frames[MECHANISM_FRAME] == b"CURVE" and has_key else b"",
+            is_direct=frames[IDENTITY_FRAME] == ZAP_DIRECT,
+        )
+
+    def _decide(self, request: _Request) -> _Verdict | None:
         """Return the status and the User-Id with which to answer a request, or None if the request is held."""
-        domain = frames[DOMAIN_FRAME].decode("utf-8", "replace")
-        address = frames[ADDRESS_FRAME].decode("utf-8", "replace")
-        # A dual-stack socket reports IPv4 addresses with this prefix.
-        address = address.removeprefix("::ffff:")
-        if frames[MECHANISM_FRAME] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[KEY_FRAME]) != KEY_BYTES:
+        domain = request.domain
+        address = request.address
+        key = request.key
+        if not key:
             return self._refuse(
                 IncidentKind.REFUSED_MECHANISM,
                 address,
@@ -309,7 +328,6 @@ class ZapHandler:
                 address,
                 f"a connection used the unknown ZAP (ZeroMQ authentication) domain {domain!r}",
             )
-        key = _in_z85(frames[KEY_FRAME])
         # The introduction port accepts any key, because unknown nodes present their certificates there.
         if domain == INTRODUCTION_DOMAIN:
             return self._accept(address, key)
@@ -319,9 +337,7 @@ class ZapHandler:
         if key in self._revoked_keys:
             # The refusal is temporary, because the revocation may be undone.
             return self._retry_later()
-
-        request = (frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME])
-        return self._hold_stranger(request, key, domain, address)
+        return self._hold_stranger(request)
 
     def _decide_known(self, admitted: AdmittedNode, address: str) -> _Verdict:
         if admitted.not_after_ms < self.now_ms():
@@ -354,25 +370,24 @@ class ZapHandler:
         self._incidents.report(kind, source=source, reason=reason)
         return REFUSED, b""
 
-    def _answer(self, request: _RequestIds, status: bytes, user_id: bytes) -> None:
-        routing_id, request_id = request
-        for part in (routing_id, b"", ZAP_VERSION, request_id, status, b"", user_id):
+    def _answer(self, request: _Request, status: bytes, user_id: bytes) -> None:
+        if status == RETRY and not request.is_direct:
+            self._parked.put((request.key, request.domain), request, as_newest=True)
+            return
+        for part in (request.routing_id, b"", ZAP_VERSION, request.request_id, status, b"", user_id):
             # Sending on a ROUTER never blocks.
             self.socket.send(part, SNDMORE_NOBLOCK)
         self.socket.send(b"")
 
     # -- strangers -----------------------------------------------------------------------------------------------------
 
-    def _hold_stranger(self, request: _RequestIds, key: bytes, domain: str, address: str) -> _Verdict | None:
+    def _hold_stranger(self, request: _Request) -> _Verdict | None:
         """Hold a stranger's request, and return None. If too many are held, return the answer to retry later."""
         if len(self.strangers) < MAX_STRANGERS:
-            self.strangers.setdefault(key, _Stranger(self._clock(), domain, address))
+            self.strangers.setdefault(request.key, _Stranger(request.arrived_at, request.domain, request.address))
         if len(self._held) >= MAX_HELD:
             return self._retry_later()
-        hold_s = HOLD_S * self._timeout_scale
-        if domain == CONTROL_DOMAIN:
-            hold_s = max(hold_s, CONTROL_HOLD_S)
-        self._held.append(_HeldRequest(self._clock() + hold_s, request, key, address))
+        self._held.append(request)
         return None
 
     @property
@@ -387,7 +402,10 @@ class ZapHandler:
         before it has heard of them. A node of another version stays unknown, so the reports also wait for its upgrade.
         """
         now = self._clock()
-        self._answer_held([held for held in self._held if held.until <= now])
+        hold_s = HOLD_S * self._timeout_scale
+        self._answer_held([held for held in self._held if held.arrived_at + hold_s <= now])
+        # A certificate also becomes valid when this machine's clock is corrected.
+        self._review_parked(list(self._parked))
         if self._incidents.sources(IncidentKind.WRONG_VERSION):
             return
         long_ago = now - self._grace_s
@@ -408,14 +426,30 @@ class ZapHandler:
         self._revoked_keys.pop(admitted.curve_public, None)
         if self._held:
             self._answer_held([held for held in self._held if held.key == admitted.curve_public])
+        if self._parked:
+            self._review_parked([(admitted.curve_public, domain) for domain in ZAP_DOMAINS])
 
-    def _answer_held(self, requests: list[_HeldRequest]) -> None:
+    def _review_parked(self, slots: list[tuple[bytes, str]]) -> None:
+        """Accept those of these parked requests whose keys are valid by now, and drop those that have timed out."""
+        for slot in slots:
+            request = self._parked.get(slot)
+            if request is None:
+                continue
+            admitted = self.allowed.by_key(request.key)
+            if request.arrived_at + HANDSHAKE_TIMEOUT_S <= self._clock():
+                del self._parked[slot]
+            elif admitted is not None and admitted.not_after_ms >= self.now_ms():
+                del self._parked[slot]
+                self._answer(request, *self._decide_known(admitted, request.address))
+                self.handle()  # The answer may have consumed the signal of a new request.
+
+    def _answer_held(self, requests: list[_Request]) -> None:
         """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
         for held in requests:
             self._held.remove(held)
             admitted = self.allowed.by_key(held.key)
             answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
-            self._answer(held.request, *answer)
+            self._answer(held, *answer)
         if requests:
             # ZeroMQ signals new input only once, and a send can consume that signal. So look for new requests now.
             self.handle()
