@@ -534,6 +534,8 @@ class IgnoredAccusers:
 
 # The number of an attempt selects the leaders to ask. It wraps around at this value, and the retries continue.
 MAX_ATTEMPTS: Final = 1000
+# While other changes keep arriving, a proposer waits up to this many times as long for the registrars.
+MAX_REGISTRAR_WAITS: Final = 8
 # While this many proposals are open, further ones are dropped.
 MAX_OPEN: Final = 16_384
 
@@ -545,8 +547,9 @@ class _OpenProposal(Struct):
     statement: Statement
     attempt: int
     retry_at: float
-    # The statement was last sent to these leaders.
+    # The statement was last sent to these leaders, at this time.
     asked: tuple[str, ...] = ()
+    sent_at: float = 0.0
 
 
 class Proposals:
@@ -609,8 +612,15 @@ class Proposals:
                     self.welcome(entry.statement.node_id)
             else:
                 entry.attempt = 0
-                if not self._do_registrars_have(entry):
+                if self._do_registrars_have(entry):
+                    self._keep_waiting(entry)
+                else:
                     self._send(entry)
+
+    def _keep_waiting(self, entry: _OpenProposal) -> None:
+        """Postpone a retry while views arrive. Other leaders would only add competing views, which slow all down."""
+        wait_s = self._retry_after_s(entry.statement)
+        entry.retry_at = min(self.state.now + wait_s, entry.sent_at + MAX_REGISTRAR_WAITS * wait_s)
 
     def _do_registrars_have(self, entry: _OpenProposal) -> bool:
         """Whether the registrars of the present view have the statement already."""
@@ -653,6 +663,7 @@ class Proposals:
 
     def _send(self, entry: _OpenProposal) -> None:
         entry.asked = tuple(self._leaders(entry))
+        entry.sent_at = self.state.now
         # In a small view, all receivers of an accusation get rank 0, so that none waits for another's decision.
         everyone_decides = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
         for rank, leader in enumerate(entry.asked):

@@ -1,9 +1,10 @@
-"""Under overload, the nodes of a large mesh have competing views, which must not be sent in full."""
+"""Under overload, the nodes of a large mesh make competing views, which must stay few and cheap."""
 
 import pytest
 
+from tests.registry.protocol.membership.test_join_bursts import targets
 from tests.registry.protocol.membership.test_parts import SETTINGS, alive, machine_in, sent, view_of
-from zmesh.registry.protocol.messages import ViewNotice
+from zmesh.registry.protocol.messages import Proposal, ViewNotice, ViewUpdate
 from zmesh.registry.protocol.view import ViewStore
 
 
@@ -23,3 +24,18 @@ def test_a_node_with_an_unknown_view_gets_only_the_statements_that_differ(size, 
     assert {each.node_id for each in update.alive} == {"n5", *changed}
     asking.receive(0.3, "n1", update)
     assert {name for name, each in asking.view.members.items() if each.version == 2} == {"n5", *changed}
+
+
+@pytest.mark.parametrize(("are_views_arriving", "waits_s"), [(False, 7), (True, 56)])
+def test_a_proposer_waits_longer_for_the_registrars_while_views_arrive(are_views_arriving, waits_s):
+    proposer = member_with_changes("n0", 100, [])
+    assert set(targets(proposer.restate(0.0, record=b"changed"), Proposal)) == set(proposer.view.registrars())
+    for second in range(1, 100):
+        effects = []
+        for neighbour in proposer.view.neighbours("n0"):
+            news = (alive("n9", version=second + 1),) if are_views_arriving else ()
+            effects += proposer.receive(second, neighbour, ViewUpdate(0, second, news))
+        effects += proposer.handle_timeout(second)
+        if targets(effects, Proposal):
+            break
+    assert second == waits_s
