@@ -130,7 +130,7 @@ class MembershipSettings(Struct, frozen=True):
     timeout_scale: float = 1.0
     # A node proposes a membership change again if the view leaders' decision is overdue by this long.
     proposal_retry_s: float = 2.0
-    # A joining node repeats its hello message at this interval until a member admits it.
+    # A joining node repeats its hello message at this interval, and then with backoff, until a member admits it.
     hello_interval_s: float = 1.0
     # A node tries to reconnect to removed members at this interval. Large meshes use half the interval.
     reunion_interval_s: float = 4.0

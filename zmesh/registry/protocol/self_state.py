@@ -109,6 +109,9 @@ class IncarnationBumper:
 
 # A node asks at most this many others for admission.
 MAX_SEEDS: Final = 16
+# A newcomer repeats its request after this share of the time that it has waited, within 1 to 16 ``hello_interval_s``.
+HELLO_PAUSE_SHARE: Final = 0.5
+MAX_HELLO_INTERVALS: Final = 16
 # If this fraction of the members is removed, the network was probably partitioned, and the other side may have removed
 # this node.
 PARTITION_SHARE: Final = 0.2
@@ -162,6 +165,7 @@ class SelfState:
         self._proposals = proposals
         self._detector = detector
         self.seeds: dict[str, Contact] = {}
+        self._seed_met_at = 0.0
         self._absence: _Absence | None = None
         self._removal_reported_at = -FOREVER
         self._recent_returns = 0
@@ -198,7 +202,7 @@ class SelfState:
             return
         if len(self.seeds) < MAX_SEEDS or contact.node_id in self.seeds:
             self.seeds[contact.node_id] = contact
-        self._hello_at = self.state.now
+        self._seed_met_at = self._hello_at = self.state.now
         self._reschedule()
 
     # -- statements of others about this node --------------------------------------------------------------------------
@@ -339,13 +343,22 @@ class SelfState:
             self._try_to_return(self._absence)
         if self._hello_at <= now:
             should_repeat = self._request_admission()
-            self._hello_at = now + settings.hello_interval_s if should_repeat else FOREVER
+            self._hello_at = now + self._hello_pause_s if should_repeat else FOREVER
         if self._reunion_at <= now:
             # Probe more often in a wide mesh, where the merged view also needs time to spread.
             factor = 1.0 if self.state.view.is_small_mesh else 0.5
             self._reunion_at = now + settings.reunion_interval_s * factor * self.state.random.uniform(0.75, 1.25)
             self._greet_removed_member()
         self._reschedule()
+
+    @property
+    def _hello_pause_s(self) -> float:
+        """How long to wait for admission before asking again. Hundreds of newcomers must not keep their seed behind."""
+        interval_s = self.state.settings.hello_interval_s
+        if self.is_out:
+            return interval_s
+        waited_s = self.state.now - self._seed_met_at
+        return min(max(interval_s, HELLO_PAUSE_SHARE * waited_s), MAX_HELLO_INTERVALS * interval_s)
 
     def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""

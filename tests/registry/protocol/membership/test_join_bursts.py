@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from itertools import pairwise
 
 import pytest
 
@@ -341,6 +342,14 @@ def lone(name: str) -> Membership:
     machine = Membership(alive(name), SETTINGS, SimulatedSigner(SEALS, name), random.Random(1))
     machine.handle_timeout(0.0)
     return machine
+
+
+def test_a_newcomer_asks_a_silent_seed_with_backoff() -> None:
+    newcomer = lone("joiner")
+    newcomer.meet(0.0, alive("seed").contact)
+    times = [at for at, effect in run(newcomer, 0.0, 100.0) if targets([effect], Hello)]
+    pauses = [later - earlier for earlier, later in pairwise(times)]
+    assert (pauses[:3], pauses[-1]) == ([1.0] * 3, 16.0)
 
 
 def test_a_newcomer_that_has_changed_while_it_waits_makes_no_view_of_its_own() -> None:
