@@ -64,8 +64,7 @@ async def test_leases_are_short_again_when_the_store_has_recovered(mesh):
     with round_trips_of(mesh, 0.8):
         assert await worker.call(hold, worker, 1.0, 0.0) > 1.0
     await asyncio.sleep(1.0)  # The delayed messages arrive.
-    for _ in range(2):
-        await worker.call(hold, worker, 1.0, 0.0)
+    await worker.call(hold, worker, 1.0, 0.0)
     assert await worker.call(hold, worker, 1.0, 0.0) < 1.0
 
 
@@ -75,4 +74,5 @@ async def test_a_lease_is_stretched_to_two_minutes_at_most(mesh):
     store = await node.call(lambda: node_of(node.network).state_host.strong.client)
     await node.call(hold, node, 10.0, 0.0)
     store.held_leases.renewal_s = 50.0
+    store.held_leases.record_latency = lambda _asked_at: None
     assert await node.call(hold, node, 10.0, 0.0) == pytest.approx(120.0, abs=0.5)

@@ -283,9 +283,9 @@ class LocalLock:
         self._adopted_key = ""
 
         async with self._store.lock_queue_slot(ANSWER_S):
-            ttl_s = self._sustainable_ttl_s(self._ttl_s)
             try:
-                lease, key = await self._enter_queue(ttl_s)
+                lease, ttl_s = await self._take_lease()
+                key = await self._enter_queue(lease)
             except LeaseGone:
                 return False
 
@@ -312,15 +312,24 @@ class LocalLock:
                 raise TimeoutError
             await self._wait_for_predecessor(predecessor.key, revision + 1)
 
-    async def _enter_queue(self, ttl_s: float) -> tuple[HeldLease, str]:
-        """Write this candidate's key with a new lease, and return both. Raises ``LeaseGone``."""
-        asked_at = self.clock()
-        lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
-        self.lease = lease
-        lease.is_queued = True
-        if self._is_users_lock:
-            # Renewals alone would miss leases that expire, or are revoked, before their first one.
-            self._store.held_leases.record_latency(asked_at)
+    async def _take_lease(self) -> tuple[HeldLease, float]:
+        """Return a new lease, and the ttl that was requested for it."""
+        while True:
+            ttl_s = self._sustainable_ttl_s(self._ttl_s)
+            asked_at = self.clock()
+            lease = await self._store.grant(ttl_s, ANSWER_S, self._handle_lease_loss)
+            self.lease = lease
+            lease.is_queued = True
+            if self._is_users_lock:
+                # Renewals alone would miss leases that expire, or are revoked, before their first one.
+                self._store.held_leases.record_latency(asked_at)
+            was_stretched_in_vain = self._sustainable_ttl_s(self._ttl_s) == self._ttl_s < ttl_s
+            if not was_stretched_in_vain:
+                return lease, ttl_s
+            self._store.held_leases.end_soon(lease.lease_id)
+
+    async def _enter_queue(self, lease: HeldLease) -> str:
+        """Write this candidate's key, and return it. Raises ``LeaseGone``."""
         txn = enter(self._prefix, lease.lease_id, self._value, self._label)
         key = key_of(self._prefix, lease.lease_id, self._label)
         if self._replaces.startswith(self._prefix):
@@ -328,7 +337,7 @@ class LocalLock:
         if self._on_queueing is not None:
             self._on_queueing(key)
         self.fencing_token = (await self._store.transact(txn, ANSWER_S)).revision
-        return lease, key
+        return key
 
     async def _wait_for_overdue_renewal(self, lease: HeldLease) -> None:
         """Wait until the lease is either renewed or lost."""
