@@ -1,6 +1,7 @@
 """A call waits for nodes that run but do not answer. Running out of file descriptors is reported as that."""
 
 import asyncio
+import resource
 import signal
 import socket
 import subprocess
@@ -82,6 +83,9 @@ async def test_errors_at_the_limit_of_open_files_name_that_limit(home):
         keystore = Keystore(home, "default")
         with no_more_files():
             await node.peer_finder.meet_local_nodes()  # lists the machine's nodes, as a lone node does every 2 s
+            # The node may close descriptors at any time. With this limit, those cannot be used again.
+            _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard_limit))
             with pytest.raises(zmesh.KeystoreError, match=r"limit of \d+ open files: .*`ulimit -n`$") as raised:
                 keystore.running()
         node.plane.runtime.tasks.failed("some task", raised.value)
