@@ -353,7 +353,7 @@ class SelfState:
 
     @property
     def _hello_pause_s(self) -> float:
-        """How long to wait for admission before asking again. Hundreds of newcomers must not keep their seed behind."""
+        """The backoff before the next request to join, which keeps many newcomers from overloading their seed."""
         interval_s = self.state.settings.hello_interval_s
         if self.is_out:
             return interval_s

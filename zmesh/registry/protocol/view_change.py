@@ -618,7 +618,7 @@ class Proposals:
                     self._send(entry)
 
     def _keep_waiting(self, entry: _OpenProposal) -> None:
-        """Postpone a retry while views arrive. Other leaders would only add competing views, which slow all down."""
+        """Postpone a retry while views arrive. Asking other leaders would only add competing views."""
         wait_s = self._retry_after_s(entry.statement)
         entry.retry_at = min(self.state.now + wait_s, entry.sent_at + MAX_REGISTRAR_WAITS * wait_s)
 
