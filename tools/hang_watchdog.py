@@ -126,7 +126,7 @@ class HangWatchdog:
         self._begin_interval()
         self._cpu_time_s = time.thread_time()
         signal.setitimer(signal.ITIMER_VIRTUAL, min(self._limit_s, MAX_TIMER_S), TIMER_REPEAT_S)
-        return self._timers.next_idle_check(now)
+        return self._timers.next_sign_of_life(now)
 
     # -- on the control thread -----------------------------------------------------------------------------------------
 

@@ -120,7 +120,7 @@ class WorkerWatchdog(HangWatchdog):
         is_debugging = self._spared_until == inf
         if self._timeout_s and not is_debugging:
             self._check_threads()
-        return self._timers.next_idle_check(now)
+        return self._timers.next_sign_of_life(now)
 
     def _check_threads(self) -> None:
         """Ask the supervisor, once, for a replacement if an abandoned thread keeps other work waiting."""

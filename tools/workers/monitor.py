@@ -142,7 +142,7 @@ class HangMonitor:
             has_just_timed_out = 0 <= overdue_s < self._timers.idle_interval_s
             if has_just_timed_out:
                 self._on_spared()
-        return self._timers.next_idle_check(now)
+        return self._timers.next_sign_of_life(now)
 
     # -- ending a hang -------------------------------------------------------------------------------------------------
 

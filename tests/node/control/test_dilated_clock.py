@@ -1,8 +1,9 @@
-"""Overload stretches the control plane's timeouts, but not its heartbeats; a healthy machine notices nothing."""
+"""Overload stretches the control plane's timeouts, and a crowded machine's nodes back off; a healthy machine notices nothing."""
 
 from __future__ import annotations
 
 import itertools
+import os
 import socket
 import time
 from contextlib import closing
@@ -14,7 +15,7 @@ import zmq
 from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until_all_see_all, wait_until_connected
 from zmesh.base.config import Timings
 from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage, lateness_cause
-from zmesh.base.system import run_queue_waits
+from zmesh.base.system import run_queue_waits, runnable_threads_per_cpu
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, SLOW_HANDSHAKE_S, ControlLinks, Reactor
 from zmesh.node.control.dilated_clock import DEFER_S, DilatedClock, Lateness, OverloadReporter
 from zmesh.registry.protocol.self_state import HeartbeatSender
@@ -30,7 +31,7 @@ class Scheduler:
         self.waits = 0
         self.clock = DilatedClock(lambda: self.now, lambda: (self.waited_s, self.waits), timeout_scale)
 
-    def run(self, seconds: float, latency_s: float, step_s: float = 0.25) -> float:
+    def run(self, seconds: float, latency_s: float, step_s: float = 0.25, competitors: float = 0.0) -> float:
         """Returns how far the dilated clock has advanced."""
         began = self.clock.now()
         for _ in range(round(seconds / step_s)):
@@ -38,7 +39,7 @@ class Scheduler:
             self.waited_s += latency_s
             self.waits += 1
             before = self.clock.now()
-            self.clock.adjust()
+            self.clock.adjust(competitors=lambda: competitors)
             assert self.clock.now() == before
         return self.clock.now() - began
 
@@ -77,6 +78,31 @@ def test_the_clock_runs_in_real_time_if_the_system_reports_no_waits() -> None:
     scheduler.now += 5
     assert not scheduler.clock.adjust()
     assert scheduler.clock.now() == scheduler.now
+
+
+@pytest.mark.parametrize("competitors", [7, 20, 1000])
+def test_a_long_run_queue_makes_a_node_back_off_and_recover_slowly(competitors):
+    scheduler = Scheduler()
+    scheduler.run(10, 0.004, competitors=competitors)
+    assert scheduler.clock.slowdown == scheduler.clock.backoff == 10
+    scheduler.run(30, 0.0)
+    assert 5 <= scheduler.clock.slowdown < 6
+    scheduler.run(80, 0.0)
+    assert scheduler.clock.slowdown == scheduler.clock.backoff == 1
+
+
+@pytest.mark.parametrize(
+    ("seconds", "latency_s", "competitors"),
+    [(600, 0.009, 5), (2.5, 0.009, 1000), (600, 0.0005, 1000)],
+    ids=["a few busy programs", "a burst", "a reserved CPU"],
+)
+def test_a_node_does_not_back_off_without_need(seconds, latency_s, competitors):
+    assert Scheduler().run(seconds, latency_s, competitors=competitors) == seconds
+
+
+@pytest.mark.skipif(not Path("/proc/loadavg").exists(), reason="the system has no scheduler statistics")
+def test_the_kernel_counts_the_calling_thread_as_runnable():
+    assert runnable_threads_per_cpu() >= 1 / os.cpu_count()
 
 
 class LateThread:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from itertools import pairwise
 from math import inf
 
 import pytest
@@ -15,6 +16,7 @@ from tests.support.real_meshes import link_of
 from tests.support.wakes import VerifiedTimers
 from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S, TimerGroup, Timers
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
+from zmesh.node.control.health import BLOCKED_CHECKS
 from zmesh.transport.interfaces import PeerAddress
 
 pytestmark = pytest.mark.computes
@@ -109,6 +111,24 @@ async def test_checks_that_poll_are_called_less_often_under_overload(mesh: Simul
     timers.close()
     assert len(calls) == pytest.approx(2.0 / TICK_S / slowdown, rel=0.1)
     assert timers.polling_scale == pytest.approx(slowdown)
+
+
+@pytest.mark.parametrize(("backoff", "tick_s"), [(1, TICK_S), (2, 0.2), (5, 0.8), (10, 1.8)])
+@simulated
+async def test_a_node_that_backs_off_polls_rarely_but_shows_signs_of_life(mesh, backoff, tick_s):
+    loop = asyncio.get_running_loop()
+    timers = Timers(loop, loop.time, lambda name, error: None)
+    polls, idle_checks, signs = [], [], []
+    timers.add(lambda now: polls.append(now) or now)
+    timers.add(lambda now: idle_checks.append(now) or timers.next_idle_check(now))
+    timers.add(lambda now: signs.append(now) or timers.next_sign_of_life(now))
+    timers.set_slowdown(backoff, backoff)
+    timers.start()
+    await asyncio.sleep(200.0)
+    timers.close()
+    assert len(polls) == pytest.approx(200.0 / tick_s, rel=0.1)
+    assert len(idle_checks) == pytest.approx(200.0 / backoff, rel=0.1)
+    assert max(later - earlier for earlier, later in pairwise(signs)) < (BLOCKED_CHECKS - 1) * IDLE_INTERVAL_S
 
 
 @pytest.mark.parametrize(

@@ -802,6 +802,16 @@ def run_queue_waits() -> tuple[float, int]:
         return 0.0, 0
 
 
+def runnable_threads_per_cpu() -> float:
+    """How many threads of this machine are running or waiting for a CPU just now. Zero if the system does not tell."""
+    try:
+        with open(f"{PROC}/loadavg", "rb", buffering=0) as file:
+            runnable, _, _ = file.read(128).split()[3].partition(b"/")
+        return int(runnable) / (os.cpu_count() or 1)
+    except OSError, ValueError, IndexError:
+        return 0.0
+
+
 def trim_heap() -> None:
     """Return the free pages of the heap to the system. Only glibc needs to be asked."""
     trim = c_function("malloc_trim")

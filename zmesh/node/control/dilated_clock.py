@@ -27,6 +27,12 @@ SAMPLE_INTERVAL_S: Final = 0.5
 RISE_HALF_LIFE_S: Final = 1.0
 # The average falls more slowly than it rises, because other nodes on the machine may take longer to catch up.
 FALL_HALF_LIFE_S: Final = 3.0
+# A node backs off when on average this many threads compete for each CPU. A few busy programs stay below that.
+CROWDED_THREADS: Final = 6.0
+# That average has this half-life. A sample counts as twice the limit at most, so a shorter burst has no effect.
+CROWD_HALF_LIFE_S: Final = 3.0
+# A backoff falls with this half-life. That is so slow that a neighbour's last heartbeat still predicts its timeouts.
+BACKOFF_HALF_LIFE_S: Final = 30.0
 
 # -- limits of ``OverloadReporter`` ------------------------------------------------------------------------------------
 
@@ -64,7 +70,11 @@ class DilatedClock:
     times longer if the lock's holder gets no CPU. So while CPUs are contended, the clock also follows the repeated
     delays that ``Lateness`` measures.
 
-    ``now`` and ``slowdown`` are safe in any thread.
+    In proportion alone, hundreds of nodes on one CPU would settle where their polling and heartbeats just fill it. A
+    node with real work would then get a few percent. Their turns are so short that the mean latency hardly shows it.
+    So a node also *backs off* when the run queue is long: its slowdown jumps to the limit, and then falls slowly.
+
+    ``now``, ``slowdown`` and ``backoff`` are safe in any thread.
     """
 
     def __init__(
@@ -87,6 +97,9 @@ class DilatedClock:
         self._waits = 0
         # The latency is an exponentially weighted moving average of the samples.
         self._latency_s = 0.0
+        # The slowdown is at least this.
+        self.backoff = 1.0
+        self._mean_competitors = 0.0
 
     @property
     def slowdown(self) -> float:
@@ -103,11 +116,14 @@ class DilatedClock:
         real_at, own_at, slowdown = self._anchor
         return real_at + (at - own_at) * slowdown
 
-    def adjust(self, take_delay_s: Callable[[], float] = lambda: 0.0) -> bool:
+    def adjust(
+        self, take_delay_s: Callable[[], float] = lambda: 0.0, competitors: Callable[[], float] = lambda: 0.0
+    ) -> bool:
         """Sample the latency if that is due, and adapt the speed. Returns whether ``slowdown`` has changed.
 
         ``take_delay_s`` is ``Lateness.take_delay_s``, which returns how late the thread's timers have recently been.
-        Always call this on the same thread, because the system counts the waits per thread.
+        ``competitors`` returns the number of runnable threads per CPU. Always call this on the same thread, because the
+        system counts the waits per thread.
         """
         elapsed_s = self._real_clock() - self._sampled_at
         if elapsed_s < self._sample_interval_s:
@@ -117,18 +133,28 @@ class DilatedClock:
         delay_s = take_delay_s()
         # Under contention, late timers count too: a delay of ``LATE_S`` is equivalent to the tolerated latency. The
         # sample misses the waits of whichever thread holds the GIL, so it can stay low while timers are seconds late.
-        if sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S:
+        is_contended = sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S
+        self._update_backoff(elapsed_s, competitors() if is_contended else 0.0)
+        if is_contended:
             sample_s = max(sample_s, TOLERATED_LATENCY_S * delay_s / LATE_S)
         sample_s = min(sample_s, MAX_SLOWDOWN * self._tolerated_s)
         half_life_s = RISE_HALF_LIFE_S if sample_s > self._latency_s else FALL_HALF_LIFE_S
         # Move the average towards the sample, halving the distance once per half-life.
         self._latency_s = sample_s + (self._latency_s - sample_s) * 0.5 ** (elapsed_s / half_life_s)
-        slowdown = max(self._latency_s / self._tolerated_s, 1.0)
+        slowdown = max(self._latency_s / self._tolerated_s, self.backoff)
         if slowdown == self.slowdown:
             return False
         own_now = self.now()
         self._anchor = (self._real_clock(), own_now, slowdown)
         return True
+
+    def _update_backoff(self, elapsed_s: float, competitors: float) -> None:
+        sample = min(competitors, 2 * CROWDED_THREADS)
+        self._mean_competitors = sample + (self._mean_competitors - sample) * 0.5 ** (elapsed_s / CROWD_HALF_LIFE_S)
+        if self._mean_competitors >= CROWDED_THREADS:
+            self.backoff = MAX_SLOWDOWN
+        else:
+            self.backoff = max(1.0, self.backoff * 0.5 ** (elapsed_s / BACKOFF_HALF_LIFE_S))
 
     def _sample_latency_s(self) -> float:
         waited_s, waits = self._cpu_waits()

@@ -156,6 +156,7 @@ class Membership:
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at = now
+                neighbour.slowdown = message.slowdown
                 # ``pause`` announces how many of the sender's next heartbeats will skip this node.
                 neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
                 neighbour.losses.last_number = message.number + message.pause
@@ -282,9 +283,11 @@ class Membership:
             return
         neighbour.has_answered = True
         self._detector.heard(neighbour)
-        if isinstance(message, Heartbeat) and message.number > POLL_NUMBER:
-            neighbour.losses.record_heartbeat(message.number)
-            neighbour.record_pause(self.state.now, message.number, message.pause)
+        if isinstance(message, Heartbeat):
+            neighbour.slowdown = message.slowdown
+            if message.number > POLL_NUMBER:
+                neighbour.losses.record_heartbeat(message.number)
+                neighbour.record_pause(self.state.now, message.number, message.pause)
 
     def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
         state = self.state
@@ -595,7 +598,7 @@ class Membership:
     def set_slowdown(self, now: float, slowdown: float) -> Sequence[MembershipEffect]:
         """From now on, a second of the driver's clock lasts ``slowdown`` real seconds.
 
-        All timeouts grow by that factor. Heartbeats keep their real rate, because the neighbours have other clocks.
+        All timeouts grow by that factor. Heartbeats slow down only as far as the neighbours' clocks do too.
         """
         self.begin(now)
         self._heartbeats.set_slowdown(slowdown)

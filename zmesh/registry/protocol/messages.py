@@ -86,6 +86,8 @@ class Heartbeat(Struct, array_like=True, frozen=True, tag=32):
     rulings: Unsigned = 0
     # How many of the next heartbeats skip this receiver.
     pause: Annotated[int, Meta(ge=0, le=MAX_PAUSE)] = 0
+    # Overload stretches the sender's timeouts at least by this factor, so it needs fewer heartbeats.
+    slowdown: Count = 1
 
 
 class HeartbeatAnswer(Struct, array_like=True, frozen=True, tag=33):

@@ -408,6 +408,8 @@ ACCUSED_RATE: Final = 4.0
 JITTER: Final = 0.1
 # This value of ``Heartbeat.pause`` announces no pause.
 NO_PAUSE: Final = 0
+# Heartbeats slow down this many times less than their receivers do, because a slowdown falls between two reports.
+SLOWDOWN_MARGIN: Final = 2.0
 
 
 class HeartbeatSender:
@@ -431,8 +433,6 @@ class HeartbeatSender:
         self._rulings = rulings
         self._beats = 0
         self._audience = _HeartbeatAudience(detector)
-        # One second of ``state.now`` lasts this many real seconds.
-        self._slowdown = 1.0
         self._accused_until = -FOREVER
         # While this node is accused, each of these leaders gets its refutation again with every heartbeat.
         self._refutations: dict[str, Refutation] = {}
@@ -449,9 +449,11 @@ class HeartbeatSender:
         self._beats += 1
         is_accused = self._accused_until > state.now
         # Send the slow beat early, together with this one, if the next one would be too late for it.
-        is_slow_due = state.now + self._interval_s > self._slow_due
+        scale = (1.0 if is_accused or self.loads else self._tolerated_stretch()) / state.slowdown
+        interval_s = detector.timings.interval_s * scale
+        is_slow_due = state.now + interval_s > self._slow_due
         if is_slow_due:
-            self._slow_due = state.now + detector.local_timings.interval_s / self._slowdown
+            self._slow_due = state.now + detector.local_timings.interval_s * scale
 
         contacts_by_pause = self._audience.advance(
             self._beats, includes_slow=is_slow_due, has_loads=bool(self.loads), is_accused=is_accused
@@ -465,13 +467,13 @@ class HeartbeatSender:
                     loads=self.loads,
                     rulings=self._rulings(),
                     pause=pause,
+                    slowdown=int(state.slowdown),
                 )
                 state.effects.append(SendToAll(contacts, heartbeat))
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
 
-        interval_s = self._interval_s
         if is_accused:
             interval_s /= ACCUSED_RATE
         else:
@@ -481,10 +483,20 @@ class HeartbeatSender:
         if not needs_fast_beats:
             self.due = self._slow_due
 
+    def _tolerated_stretch(self) -> float:
+        """Return the factor by which the real interval may grow, because this node and all neighbours are overloaded.
+
+        The heartbeats of hundreds of nodes could otherwise take the CPU time that their work needs.
+        """
+        slowdown = self.state.slowdown
+        if slowdown <= SLOWDOWN_MARGIN or self.state.view.is_small_mesh:
+            return 1.0
+        return max(1.0, min([slowdown, *(neighbour.slowdown for neighbour in self._detector)]) / SLOWDOWN_MARGIN)
+
     def answer_accusation(self, leader: str, refutation: Refutation) -> None:
         """Answer a leader that asks whether this node lives: refute the accusation, and send extra heartbeats."""
         self._refutations[leader] = refutation
-        self._accused_until = self.state.now + ACCUSED_S / self._slowdown
+        self._accused_until = self.state.now + ACCUSED_S / self.state.slowdown
         self.due = self.state.now
 
     def polled_by(self, node_id: str) -> None:
@@ -493,24 +505,21 @@ class HeartbeatSender:
         if neighbour is not None:
             neighbour.beats_to_skip = 0
             neighbour.unpaused_beats = MIN_LOSS_SAMPLE
+            self.hurry()
 
     def set_slowdown(self, slowdown: float) -> None:
-        """Adapt to a clock whose seconds last ``slowdown`` real seconds. Heartbeats keep their real times."""
+        """Adapt to a clock whose seconds last ``slowdown`` real seconds. Planned heartbeats keep their real times."""
         now = self.state.now
-        ratio = self._slowdown / slowdown
-        self._slowdown = slowdown
+        ratio = self.state.slowdown / slowdown
+        self.state.slowdown = slowdown
         self.due = now + (self.due - now) * ratio
         self._slow_due = now + (self._slow_due - now) * ratio
-
-    @property
-    def _interval_s(self) -> float:
-        return self._detector.timings.interval_s / self._slowdown
 
     def hurry(self) -> None:
         """Schedule a heartbeat within the short interval, because there may be new neighbours or loads."""
         # No heartbeat is scheduled until the protocol has started.
         if self.due < FOREVER:
-            self.due = min(self.due, self.state.now + self._interval_s)
+            self.due = min(self.due, self.state.now + self._detector.timings.interval_s / self.state.slowdown)
 
 
 class _HeartbeatAudience:

@@ -53,7 +53,8 @@ def test_what_the_codec_reads_is_what_the_page_means() -> None:
     assert decode_membership(FRAMES["heartbeat"]) == Heartbeat(1700000000000, 77, 18446744073709551614)
     busy = Heartbeat(1700000000000, 78, 18446744073709551614, loads=((7, 12), (300, 1)))
     assert decode_membership(FRAMES["busy"]) == busy
-    assert decode_membership(FRAMES["pause"]) == Heartbeat(1700000000000, 79, 18446744073709551614, pause=3)
+    pause = Heartbeat(1700000000000, 79, 18446744073709551614, pause=3, slowdown=10)
+    assert decode_membership(FRAMES["pause"]) == pause
     body = decode_membership(FRAMES["view-update"])
     assert isinstance(body, ViewUpdate)
     assert isinstance(body.gone[0], Removal)
@@ -63,7 +64,7 @@ def test_what_the_codec_reads_is_what_the_page_means() -> None:
 def test_pause_of_more_than_three_heartbeats_is_refused() -> None:
     fields = msgpack.unpackb(FRAMES["pause"][1:])
     with pytest.raises(ProtocolViolation):
-        decode_membership(VERSION + msgpack.packb([*fields[:-1], 4]))
+        decode_membership(VERSION + msgpack.packb([*fields[:-2], 4]))
 
 
 @pytest.mark.parametrize("loads", [[[1, 2]] * (MAX_LOADS + 1), [[1, MAX_LOAD + 1]], [[1]], [[-1, 1]], [[1, -1]]])

@@ -88,6 +88,10 @@ def interface_change_socket() -> socket.socket | None:
     return None
 
 
+def runnable_threads_per_cpu() -> float:
+    return 0.0
+
+
 def run_queue_waits() -> tuple[float, int]:
     return 0.0, 0
 
