@@ -650,3 +650,17 @@ async def test_reader_gets_the_writes_of_more_writers_than_a_message_names(mesh:
         await asyncio.gather(*(report(worker, result) for worker in workers))
         await ask(collector)
         assert await asyncio.gather(*(get(reader, worker.name) for worker in workers)) == [result] * len(workers)
+
+
+@directed
+async def test_renewed_leases_bring_no_notices(mesh):
+    """A leader would otherwise sort the notices of all writers for each of hundreds of idle clients."""
+    leader = await mesh.node("leader")
+    await leader.call(lambda: leader.network.state.strong("founded").put(b""))
+    holder = await mesh.node("holder", client=True)
+    await holder.call(lambda: holder.network.coordinator.lock("door", ttl_s=3).acquire())
+    await asyncio.sleep(2)
+    notices = node_of(holder.network)._write_notices.table
+    await put(leader, "new")
+    await asyncio.sleep(10)
+    assert notices.version == 0

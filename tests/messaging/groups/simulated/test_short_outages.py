@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.directed import directed
 from zmesh import AgentMessage
+from zmesh.messaging.groups.subscriber import FeedReporter
 
 
 async def listening(mesh, **settings):
@@ -45,6 +46,26 @@ async def test_two_outages_lose_nothing_and_leave_no_delay(mesh, is_broadcast):
         await a.call(send, b"9999")
         await asyncio.sleep(0.1)
         assert got[-1] == 9999
+
+
+@directed
+async def test_a_subscriber_that_waits_for_a_repair_wakes_only_to_repeat_its_request(mesh, monkeypatch):
+    a, sender, got = await listening(mesh)
+    await a.call(sender.publish, "readings", b"0")
+    await asyncio.sleep(1)
+    requests, reports = [], []
+    report = FeedReporter.report
+    monkeypatch.setattr(FeedReporter, "report", lambda *arguments: reports.append(report(*arguments)))
+    with monkeypatch.context() as patch:
+        patch.setattr("zmesh.messaging.groups.subscriber._send_control", lambda *control: requests.append(control))
+        with mesh.partition("b"):
+            await a.call(sender.publish, "readings", b"1")
+            await asyncio.sleep(8)
+        await a.call(sender.publish, "readings", b"2")
+        await asyncio.sleep(10)
+        assert got == [0]
+        assert len(reports) < 3 * len(requests) < 60
+    await mesh.until(lambda: got == [0, 1, 2], 5)
 
 
 @directed
