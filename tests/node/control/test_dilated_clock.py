@@ -1,4 +1,4 @@
-"""Overload stretches the control plane's timeouts, and a crowded machine's nodes back off; a healthy machine notices nothing."""
+"""Overload stretches the control plane's timeouts, and makes a large mesh back off. A healthy node is unaffected."""
 
 from __future__ import annotations
 
@@ -98,6 +98,25 @@ def test_a_long_run_queue_makes_a_node_back_off_and_recover_slowly(competitors):
 )
 def test_a_node_does_not_back_off_without_need(seconds, latency_s, competitors):
     assert Scheduler().run(seconds, latency_s, competitors=competitors) == seconds
+
+
+@pytest.mark.parametrize(("timeout_scale", "backoff"), [(2, 5), (10, 1), (30, 1)])
+def test_a_node_with_slow_timings_backs_off_less(timeout_scale, backoff):
+    scheduler = Scheduler(timeout_scale)
+    scheduler.run(120, 0.004, competitors=50)
+    assert scheduler.clock.slowdown == backoff
+
+
+def test_only_a_large_mesh_backs_off(tmp_path, monkeypatch):
+    waits = ((0.02 * count, count) for count in itertools.count())
+    monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
+    monkeypatch.setattr("zmesh.node.control.thread.runnable_threads_per_cpu", lambda: 50.0)
+    monkeypatch.setattr("zmesh.node.control.dilated_clock.CROWD_HALF_LIFE_S", 0.01)
+    with Node(Mesh(tmp_path, "lab").identity("busy")) as busy:
+        wait_for(lambda: busy.plane.slowdown > 1, "it has noticed the overload")
+        assert busy.plane.backoff == 1
+        monkeypatch.setattr("zmesh.node.control.thread.MIN_NODES_TO_BACK_OFF", 1)
+        wait_for(lambda: busy.plane.backoff == busy.plane.slowdown == 10, "it backs off")
 
 
 @pytest.mark.skipif(not Path("/proc/loadavg").exists(), reason="the system has no scheduler statistics")

@@ -31,6 +31,8 @@ FALL_HALF_LIFE_S: Final = 3.0
 CROWDED_THREADS: Final = 6.0
 # That average has this half-life. A sample counts as twice the limit at most, so a shorter burst has no effect.
 CROWD_HALF_LIFE_S: Final = 3.0
+# The idle nodes of a smaller mesh cannot fill a CPU, so backing off would only slow them down.
+MIN_NODES_TO_BACK_OFF: Final = 100
 # A backoff falls with this half-life. That is so slow that a neighbour's last heartbeat still predicts its timeouts.
 BACKOFF_HALF_LIFE_S: Final = 30.0
 
@@ -99,6 +101,8 @@ class DilatedClock:
         self._latency_s = 0.0
         # The slowdown is at least this.
         self.backoff = 1.0
+        # A node with slow timings is quiet already.
+        self._max_backoff = max(1.0, MAX_SLOWDOWN / timeout_scale)
         self._mean_competitors = 0.0
 
     @property
@@ -152,7 +156,7 @@ class DilatedClock:
         sample = min(competitors, 2 * CROWDED_THREADS)
         self._mean_competitors = sample + (self._mean_competitors - sample) * 0.5 ** (elapsed_s / CROWD_HALF_LIFE_S)
         if self._mean_competitors >= CROWDED_THREADS:
-            self.backoff = MAX_SLOWDOWN
+            self.backoff = self._max_backoff
         else:
             self.backoff = max(1.0, self.backoff * 0.5 ** (elapsed_s / BACKOFF_HALF_LIFE_S))
 

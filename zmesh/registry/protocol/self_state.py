@@ -448,9 +448,10 @@ class HeartbeatSender:
         detector = self._detector
         self._beats += 1
         is_accused = self._accused_until > state.now
-        # Send the slow beat early, together with this one, if the next one would be too late for it.
-        scale = (1.0 if is_accused or self.loads else self._tolerated_stretch()) / state.slowdown
+        stretch = 1.0 if is_accused or self.loads else self._tolerated_stretch()
+        scale = stretch / state.slowdown  # The intervals are in real time, and ``state.now`` is not.
         interval_s = detector.timings.interval_s * scale
+        # Send the slow beat early, together with this one, if the next one would be too late for it.
         is_slow_due = state.now + interval_s > self._slow_due
         if is_slow_due:
             self._slow_due = state.now + detector.local_timings.interval_s * scale

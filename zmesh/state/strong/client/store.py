@@ -80,8 +80,6 @@ from zmesh.state.strong.voters import (
     refusal_of,
 )
 
-# The store keeps a node's session for this long after its last renewal.
-SESSION_S: Final = 30.0
 # A command is retried after this long if the store says that its session has too many unanswered ones.
 SESSION_RETRY_S: Final = 0.01
 # A full session is checked at this interval, until its oldest command is answered.
@@ -388,7 +386,7 @@ class StrongClient(StrongStore):
         try:
             session = self._session
             if session is None or session.is_over:
-                lease = await self._request_lease(SESSION_S, deadline)
+                lease = await self._request_lease(self._timeouts.session_s, deadline)
                 session = _Session(lease)
                 self._session = session
                 self.held_leases.hold(lease, session.end)
