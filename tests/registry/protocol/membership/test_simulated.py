@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -157,8 +158,9 @@ def whole_soon_after_a_cut(machine: type[Membership], settings: MembershipSettin
     """Sixty nodes: one or ten are cut off, or one half from the other; or all but one that sees both."""
     names = [f"n{number:03}" for number in range(60)]
     cuts = [(between(tuple(names[:count]), tuple(names[count:])), 10.0) for count in (1, 10, 30)]
-    for rules, cut_s in (*cuts, (between(tuple(names[:30]), tuple(names[31:])), 45.0)):
-        mesh = Mesh(60, seed=1, machine=machine, settings=settings)
+    cuts.append((between(tuple(names[:30]), tuple(names[31:])), 45.0))
+    for seed, (rules, cut_s) in product((1, 2), cuts):
+        mesh = Mesh(60, seed=seed, machine=machine, settings=settings)
         mesh.world.network.apply(*rules)
         mesh.world.run_for(cut_s)
         mesh.world.network.lift(*rules)
