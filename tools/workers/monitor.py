@@ -109,7 +109,7 @@ class HangMonitor:
     def _check(self, now: float) -> float:
         """Measure how long the worker's loop has been silent, and set ``_is_hung``. Returns the next check's time."""
         # Cap the elapsed time: a longer gap means that the supervisor was suspended, and probably the worker too.
-        elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
+        elapsed_s = min(now - self._checked_at, max(self._timers.idle_interval_s, self._timers.tick_s))
         self._checked_at = now
 
         # The tick is 0 during startup and shutdown code, which may block the loop.
@@ -139,7 +139,7 @@ class HangMonitor:
             self._is_hung.set()
         elif is_spared and spared_until != IN_DEBUGGER:
             # Slow code may keep running. Tell the supervisor when the timeout passes, so that it can add a worker.
-            has_just_timed_out = 0 <= overdue_s < self._timers.idle_interval_s
+            has_just_timed_out = 0 <= overdue_s < elapsed_s
             if has_just_timed_out:
                 self._on_spared()
         return self._timers.next_sign_of_life(now)

@@ -106,7 +106,7 @@ class StateHost:
             is_only_machine=home.is_alone,
             is_ephemeral=is_on_ephemeral,
         )
-        self.locks = LocalLocks(raft_store, self.notices, lambda: runtime.timers.backoff)
+        self.locks = LocalLocks(raft_store, self.notices)
         self._is_in_full_epoch = False
         self.weak.replicator.on_placement.append(self._announce_epoch)
         # ``past`` has the CAUSAL writes that this node has seen, and the announcer sends it ahead of messages.

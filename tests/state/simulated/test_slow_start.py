@@ -168,16 +168,16 @@ async def test_overloaded_cpus_stretch_only_the_default_timeout(mesh, slowdown, 
     assert mesh.now - began == pytest.approx(waited_s, abs=0.5)
 
 
-@pytest.mark.parametrize(("backoff", "session_s", "lock_s"), [(1, 30, 10), (4, 120, 10), (6, 180, 50), (10, 300, 90)])
+@pytest.mark.parametrize(("backoff", "session_s"), [(1, 30), (4, 120), (10, 300)])
 @directed
-async def test_a_node_that_backs_off_takes_longer_leases(mesh, backoff, session_s, lock_s):
+async def test_a_node_that_backs_off_takes_a_longer_session_but_no_longer_lock(mesh, backoff, session_s):
     await put(await mesh.node("desk"))
     laptop = await mesh.node("laptop", voter=False)
     node = await laptop.call(node_of, laptop.network)
     node.plane.runtime.timers.set_slowdown(backoff, backoff)
     await laptop.call(lambda: laptop.network.coordinator.lock("door", ttl_s=10).acquire())
     held = node.state_host.locks.store.held_leases._held.values()
-    assert sorted(each.lease.ttl_s for each in held) == [lock_s, session_s]
+    assert sorted(each.lease.ttl_s for each in held) == [10, session_s]
 
 
 @directed

@@ -506,7 +506,8 @@ class HeartbeatSender:
         if neighbour is not None:
             neighbour.beats_to_skip = 0
             neighbour.unpaused_beats = MIN_LOSS_SAMPLE
-            self.hurry()
+            if self.state.slowdown > SLOWDOWN_MARGIN:
+                self.hurry()  # The neighbour may have recovered, and need the full rate again.
 
     def set_slowdown(self, slowdown: float) -> None:
         """Adapt to a clock whose seconds last ``slowdown`` real seconds. Planned heartbeats keep their real times."""

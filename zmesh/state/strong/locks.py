@@ -55,9 +55,6 @@ LONG_WAIT_S: Final = 30.0  # A wait for a lock is logged after this time. For a 
 # limit. Otherwise, the waiters of a long queue could keep the store too slow for any lease to last.
 TTL_PER_LATENCY: Final = 10
 MAX_STRETCHED_TTL_S: Final = 120.0
-# A node that backs off expects this much latency for each step of its backoff. Hundreds of waiters with short leases
-# would otherwise overload the store before any of them has measured that.
-LATENCY_PER_BACKOFF_S: Final = 1.0
 
 
 def key_of(prefix: str, lease: int, label: str = "") -> str:
@@ -114,12 +111,8 @@ class LocalLocks:
     zmesh's own locks need no ``notices`` if their holders do not write to the weak store.
     """
 
-    def __init__(
-        self, store: StrongStore, notices: Notices | None = None, backoff: Callable[[], float] = lambda: 1.0
-    ) -> None:
-        """``backoff`` returns ``Timers.backoff``."""
+    def __init__(self, store: StrongStore, notices: Notices | None = None) -> None:
         self.store = store
-        self._backoff = backoff
         self._notices = notices
         # All handover keys that this node writes within ``HANDOVER_S`` expire with one lease, which nobody renews.
         self._handover_lease = 0
@@ -127,11 +120,6 @@ class LocalLocks:
 
     def lock_backend(self, settings: LockSettings) -> LocalLock:
         return LocalLock(self, settings)
-
-    @property
-    def expected_latency_s(self) -> float:
-        """How long the renewal of a new lease may take."""
-        return max(self.store.held_leases.renewal_s, LATENCY_PER_BACKOFF_S * (self._backoff() - 1.0))
 
     def adopt(self, predecessor: KeyValue) -> bool:
         """Take the notices out of a key if it is a handover key, and return whether it is."""
@@ -281,7 +269,7 @@ class LocalLock:
 
     def _sustainable_ttl_s(self, ttl_s: float) -> float:
         """Return ``ttl_s`` if the store is quick enough to keep such a lease alive, and otherwise a longer time."""
-        latency_s = self._locks.expected_latency_s
+        latency_s = self._store.held_leases.renewal_s
         if not self._is_users_lock or ttl_s >= RENEWALS * latency_s:
             return ttl_s
         return max(ttl_s, min(TTL_PER_LATENCY * latency_s, MAX_STRETCHED_TTL_S))

@@ -80,3 +80,14 @@ def test_a_small_mesh_keeps_its_heartbeats_under_overload():
     mesh = Machines(nodes(3, 1))
     slow_down(mesh, 10, mesh.names)
     assert real_interval_s(mesh, mesh.names[0], 10) == pytest.approx(0.25, rel=0.15)
+
+
+def test_a_poll_of_an_observer_that_has_recovered_restores_the_full_rate():
+    mesh = wide_mesh()
+    slow_down(mesh, 10, mesh.names)
+    observer = mesh.names[0]
+    for name in observers_of(mesh, observer):
+        machine = mesh.node(name).machine
+        poll = Heartbeat(mesh.node(observer).machine.own.incarnation, -1, machine.view.digest, wants_answer=True)
+        machine.receive(mesh.world.now, observer, poll)
+        assert machine.next_deadline() <= mesh.world.now + WIDE.wide.interval_s / 10
