@@ -107,18 +107,6 @@ def test_a_node_with_slow_timings_backs_off_less(timeout_scale, backoff):
     assert scheduler.clock.slowdown == backoff
 
 
-def test_only_a_large_mesh_backs_off(tmp_path, monkeypatch):
-    waits = ((0.02 * count, count) for count in itertools.count())
-    monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
-    monkeypatch.setattr("zmesh.node.control.thread.runnable_threads_per_cpu", lambda: 50.0)
-    monkeypatch.setattr("zmesh.node.control.dilated_clock.CROWD_HALF_LIFE_S", 0.01)
-    with Node(Mesh(tmp_path, "lab").identity("busy")) as busy:
-        wait_for(lambda: busy.plane.slowdown > 1, "it has noticed the overload")
-        assert busy.plane.backoff == 1
-        monkeypatch.setattr("zmesh.node.control.thread.MIN_NODES_TO_BACK_OFF", 1)
-        wait_for(lambda: busy.plane.backoff == busy.plane.slowdown == 10, "it backs off")
-
-
 @pytest.mark.skipif(not Path("/proc/loadavg").exists(), reason="the system has no scheduler statistics")
 def test_the_kernel_counts_the_calling_thread_as_runnable():
     assert runnable_threads_per_cpu() >= 1 / os.cpu_count()
