@@ -429,6 +429,8 @@ async def test_one_slow_agent_holds_up_senders_and_not_requests_to_them(home: Pa
         seven, nine = await agents(a, b, handler=lambda message: message.payload * 2)
 
         async def push() -> None:
+            # One message takes all credit. Small ones could be stopped sooner, by the news that the mailbox is full.
+            await seven.send(9, bytes(MIB))
             while True:
                 await seven.send(9, bytes(10_000))
 
