@@ -660,7 +660,7 @@ async def test_renewed_leases_bring_no_notices(mesh):
     holder = await mesh.node("holder", client=True)
     await holder.call(lambda: holder.network.coordinator.lock("door", ttl_s=3).acquire())
     await asyncio.sleep(2)
-    notices = node_of(holder.network)._write_notices.table
+    notices = node_of(holder.network).write_notices.table
     await put(leader, "new")
     await asyncio.sleep(10)
     assert notices.version == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -175,9 +176,10 @@ async def test_a_node_that_backs_off_takes_a_longer_session_but_no_longer_lock(m
     laptop = await mesh.node("laptop", voter=False)
     node = await laptop.call(node_of, laptop.network)
     node.plane.runtime.timers.set_slowdown(backoff, backoff)
-    await laptop.call(lambda: laptop.network.coordinator.lock("door", ttl_s=10).acquire())
-    held = node.state_host.locks.store.held_leases._held.values()
-    assert sorted(each.lease.ttl_s for each in held) == [10, session_s]
+    leases = node.state_host.locks.store.held_leases
+    with mock.patch.object(leases, "hold", wraps=leases.hold) as hold:
+        await laptop.call(lambda: laptop.network.coordinator.lock("door", ttl_s=10).acquire())
+    assert sorted(call.args[0].ttl_s for call in hold.call_args_list) == [10, session_s]
 
 
 @directed

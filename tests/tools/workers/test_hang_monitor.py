@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
-from zmesh.tools.workers.heartbeat import LOOP_OFFSET
+from zmesh.tools.workers.heartbeat import LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.monitor import HangMonitor
 
 pytestmark = pytest.mark.computes
@@ -20,10 +20,13 @@ async def test_a_hang_is_noticed_in_time_while_the_supervisor_backs_off(mesh, ba
     timers = node_of(network).plane.runtime.timers
     timers.set_slowdown(backoff, backoff)
     await asyncio.sleep(2)
-    hung = SimpleNamespace(timestamp=lambda at: float(at == LOOP_OFFSET), is_stopping=False, is_loop_responsive=False)
-    monitor = HangMonitor(network, hung, on_spared=lambda: None)
     clock = asyncio.get_running_loop().time
     began = clock()
-    timers.add(monitor._check, timers.idle_interval_s / 2)
-    await monitor._is_hung.wait()
+    # The worker is spared, so the monitor reports the timeout, and signals no process.
+    timestamps = {LOOP_OFFSET: 1.0, SPARED_OFFSET: began + 1000}
+    hung = SimpleNamespace(timestamp=timestamps.get, is_stopping=False, is_loop_responsive=False)
+    timed_out = asyncio.Event()
+    monitoring = asyncio.create_task(HangMonitor(network, hung, on_spared=timed_out.set).run(report=pytest.fail))
+    await timed_out.wait()
+    monitoring.cancel()
     assert 20 <= clock() - began < 24
