@@ -29,14 +29,16 @@ async def main():
 zmesh.run(main())
 """
 BLOCKING = f"""
-import sys, zmesh
+import select, sys, zmesh
 
 rows = zmesh.connect().topic("rows", bytes)
 for _ in range({ROWS}):
     rows.publish(bytes(20_000))
 rows.flush()
 print("published", flush=True)
-sys.stdin.read()
+# Python misses a signal that arrives just before a blocking system call, until that call returns.
+while not select.select([sys.stdin], [], [], 0.1)[0]:
+    pass
 """
 ASYNCHRONOUS = f"""
 import asyncio, sys, zmesh
